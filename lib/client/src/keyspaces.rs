@@ -201,7 +201,9 @@ impl Client {
         &self,
         request: &pb::KeyspaceDefaultsRequest,
     ) -> crate::Result<pb::KeyspaceDefaultsResponse> {
-        self.call(Safety::Write, method::DEFAULTS, request).await
+        let is_read = *request == pb::KeyspaceDefaultsRequest::default();
+        self.call(if is_read { Safety::Read } else { Safety::Write }, method::DEFAULTS, request)
+            .await
     }
 
     /// Discards the history of a keyspace before `revision`, or with 0 before its newest one. This needs no user in that keyspace.
@@ -240,8 +242,11 @@ impl Client {
         lock: Bytes,
     ) -> crate::Result<pb::KeyspaceLocksResponse> {
         let request = pb::KeyspaceLocksRequest { name: name.to_owned(), lock };
-        // A search may take longer than one attempt of a read.
-        self.call(Safety::Write, method::LOCKS, &request).await
+        // A search may take longer than one attempt of a read. But unlike a write, it never has an effect.
+        self.call(Safety::Write, method::LOCKS, &request).await.map_err(|error| match error {
+            crate::Error::Unknown(last) => crate::Error::Unavailable { attempts: 1, last },
+            other => other,
+        })
     }
 
     /// Gives the user `root` of a keyspace a new password. The cluster records an event.

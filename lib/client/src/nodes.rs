@@ -85,7 +85,9 @@ impl Client {
         &self,
         change: &pb::PlacementSettings,
     ) -> crate::Result<pb::PlacementSettings> {
-        self.call(Safety::Write, method::PLACEMENT, change).await
+        let is_read = *change == pb::PlacementSettings::default();
+        self.call(if is_read { Safety::Read } else { Safety::Write }, method::PLACEMENT, change)
+            .await
     }
 
     /// Creates a token with which nodes can join for the time `ttl`. With `None`, deletes all tokens instead.

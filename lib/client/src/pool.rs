@@ -159,6 +159,12 @@ impl Client {
         Self { fencing_tokens: Some(list), ..self.clone() }
     }
 
+    /// Returns a client with another configuration and its own connections, which keeps the fencing tokens of `self`.
+    #[must_use]
+    pub fn with_config(&self, config: Config) -> Self {
+        Self { fencing_tokens: self.fencing_tokens.clone(), ..Self::new(config) }
+    }
+
     /// The endpoint that would receive the next request.
     pub fn preferred(&self) -> &Endpoint {
         &self.pool.slots[self.preferred_slot()].endpoint

@@ -97,13 +97,20 @@ impl From<client::Error> for Exit {
             {
                 Self::failed(format!("{}{NO_USER_ADVICE}", status.message))
             }
+            client::Error::Rejected(status)
+                if status.message == keyspace::Error::ConcernsCluster.to_string() =>
+            {
+                Self::failed(format!("{}{CLUSTER_ADVICE}", status.message))
+            }
             client::Error::Rejected(status) => Self::failed(status.message),
             other => Self::failed(with_advice(&other)),
         }
     }
 }
 
-const NO_USER_ADVICE: &str = ". If authentication is enabled, pass --user NAME";
+const NO_USER_ADVICE: &str = ". If authentication is enabled, pass --user NAME. A certificate names a user only if the nodes have --client-cert-auth";
+const CLUSTER_ADVICE: &str = ". Only an administrator of the cluster can do this. As one, omit --keyspace, unset QUORATE_KEYSPACE, \
+                              and use an endpoint that selects no keyspace";
 const NO_SPACE_ADVICE: &str = ". The write was refused, because a disk is full or the quota is exceeded. \
                                `quorate status` says which, and what to do. After the quota was exceeded, writes \
                                continue only after `quorate alarm disarm`, or an administrator's `quorate keyspace disarm NAME`";
@@ -130,6 +137,7 @@ fn with_advice(error: &client::Error) -> String {
             ". The change may have been applied, or may still be applied: read the current state \
              before you retry the command"
         }
+        client::Error::Unavailable { .. } => ". `quorate status` shows whether a quorum is missing",
         _ => "",
     };
     format!("{error}{advice}")

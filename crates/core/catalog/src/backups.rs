@@ -430,6 +430,27 @@ impl Backups {
         );
     }
 
+    /// Fails if a change for one keyspace has also changed how others are backed up. A shorter retention would delete their moments.
+    fn check_own_policy(&self, before: &Self, id: u64) -> Result<(), Error> {
+        let (Some(old), Some(new)) = (before.targets.get(&id), self.targets.get(&id)) else {
+            return Ok(());
+        };
+        let numbers = |policy: BackupPolicy| BackupPolicy { allows_constrained: None, ..policy };
+        let is_shared = self.settings.target == Some(id) || new.keyspaces > 1;
+        if is_shared && numbers(old.policy) != numbers(new.policy) {
+            let remedy = if self.settings.target == Some(id) {
+                ", or omit --keyspace to change all"
+            } else {
+                ""
+            };
+            return Err(Error::Unsafe(format!(
+                "other keyspaces use {}, too, and share its interval, retention and backlog. Give this one another URL{remedy}",
+                new.location.url
+            )));
+        }
+        Ok(())
+    }
+
     fn store_changes(&self, txn: &mut Transaction<'_>, before: &Self) -> Result<(), Error> {
         for &id in before.targets.keys().filter(|id| !self.targets.contains_key(id)) {
             txn.delete(&keys::numbered(keys::TARGETS, id))?;
@@ -480,6 +501,9 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
                 keyspace.as_ref().and_then(|one| one.backup.target).or(backups.settings.target);
             let id = backups.add(location, change.policy, present)?;
             backups.choose(keyspace.as_mut(), Some(id));
+            if keyspace.is_some() {
+                backups.check_own_policy(&before, id)?;
+            }
             event
         }
         (BackupAction::Enable, None) if keyspace.is_some() && backups.settings.target.is_some() => {

@@ -69,8 +69,11 @@ pub(crate) async fn bundle(
     for one in &mut events {
         hide_keys(&mut one.text);
     }
-    for text in ranges.iter_mut().flat_map(|one| &mut one.problems) {
-        hide_keys(text);
+    for range in &mut ranges {
+        range.problems.iter_mut().for_each(hide_keys);
+        for rule in &mut range.prefix_rules {
+            rule.prefix.clear();
+        }
     }
     let placement = Some(nodes::placement(own(), Default::default()).await?);
     let jobs = jobs::list(own(), pb::JobListRequest { ended: true, id: 0 }).await?.jobs;

@@ -36,8 +36,7 @@ pub(crate) async fn list(
     context: Rc<Context>,
     pb::KeyspaceLocksRequest { name, lock }: pb::KeyspaceLocksRequest,
 ) -> Result<pb::KeyspaceLocksResponse, Failure> {
-    let arguments =
-        json!({ "keyspace": short(&name), "lock": short(&String::from_utf8_lossy(&lock)) });
+    let arguments = json!({ "keyspace": short(&name), "lock": mvcc::shown_key(&lock) });
     let (catalog, _) = administer(&context, Some(arguments)).await?;
     if lock.len() > NAME_BYTES_MAX {
         let text = format!("quorate: the name of a lock has at most {NAME_BYTES_MAX} bytes here");

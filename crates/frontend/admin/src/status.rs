@@ -109,8 +109,8 @@ pub(crate) async fn events(
     Ok(pb::EventListResponse { events, observer: Some(observer(&handle)) })
 }
 
-/// Why the node `id` must not stop now, if any keyspace would lose its quorum. A node that is drained or still catches up does not
-/// count for a quorum.
+/// Why the node `id` must not stop now, if any keyspace would lose its quorum, or if a certificate would keep nodes apart afterwards. A
+/// node that is drained or still catches up does not count for a quorum.
 ///
 /// # Errors
 /// If the node does not exist, or the catalog cannot be read.
@@ -118,6 +118,10 @@ pub async fn why_not_stop(handle: &Handle, id: u64) -> Result<Option<String>, Fa
     let catalog = handle.catalog().view();
     let nodes = handle.nodes();
     let name = nodes.iter().find(|node| node.id == id).ok_or(Error::MemberNotFound)?.label();
+    let problems = handle.problems();
+    if let Some(one) = problems.iter().find(|one| one.kind == ProblemKind::RefusedCertificate) {
+        return Ok(Some(one.text.clone()));
+    }
     let will_run = |node: &Node| node.health <= Health::Suspect && node.duty != Duty::Draining;
     let describe = |node: &Node| match node.health {
         _ if node.id == id => None,

@@ -37,6 +37,11 @@ fn enter(context: &Context, catalog: &Handle, name: &str) -> Result<Dispatcher, 
     Ok(Dispatcher::of_node(&context.api, name))
 }
 
+/// Tells the client that nothing has changed, which etcd's code for this failure does not say.
+fn without_effect(failure: Failure) -> Failure {
+    Failure { is_without_effect: true, ..failure }
+}
+
 pub(crate) async fn compact(
     context: Rc<Context>,
     pb::KeyspaceCompactRequest { name, mut revision }: pb::KeyspaceCompactRequest,
@@ -56,6 +61,7 @@ pub(crate) async fn compact(
     {
         Ok(_) => false,
         Err(failure) if failure.is(Error::Compacted) => true,
+        Err(failure) if failure.is(Error::Corrupt) => return Err(without_effect(failure)),
         Err(failure) => return Err(failure),
     };
     Ok(pb::KeyspaceCompactResponse { revision, was_compacted })
@@ -91,7 +97,7 @@ pub(crate) async fn reset_root(
 
     // 1. Like etcd, a keyspace reports success even if the user cannot have a password. So check that first.
     require_root_login(&context, &name).await?;
-    let hashed_password = api::hash_password(&context, password).await?;
+    let hashed_password = api::hash_password(&context, password).await.map_err(without_effect)?;
 
     // 2. The event precedes the change, so that no crash leaves a change without an event.
     let who = match &caller {

@@ -417,9 +417,9 @@ impl Call {
     /// Whether an audited call of this method is an event of the cluster. Reads are not. Neither are compactions, because Kubernetes makes
     /// so many that they would displace all other events.
     pub(crate) fn is_event(self) -> bool {
-        use Call::{BackupList, BackupVerify, Compact, Downgrade, KeyspaceSnapshot};
-        !self.is_retryable()
-            && !matches!(self, Compact | Downgrade | KeyspaceSnapshot | BackupList | BackupVerify)
+        use Call::{BackupList, BackupVerify, Compact, Downgrade, KeyspaceLocks, KeyspaceSnapshot};
+        let is_read = matches!(self, KeyspaceLocks | KeyspaceSnapshot | BackupList | BackupVerify);
+        !self.is_retryable() && !is_read && !matches!(self, Compact | Downgrade)
     }
 
     /// Whether this call may wait for other clients without a time limit, or for as long as its client asks.

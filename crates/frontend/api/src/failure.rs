@@ -63,6 +63,12 @@ impl Failure {
         text.split_once("the keyspace").is_some_and(|(_, rest)| self.message.ends_with(rest))
     }
 
+    /// Whether the client has sent a request that is no valid gRPC or protobuf. As in etcd, the code is `Internal`.
+    pub(crate) fn is_malformed_request(&self) -> bool {
+        let beginnings = ["grpc: ", "unexpected EOF", "cardinality violation"];
+        self.code == Code::Internal && beginnings.iter().any(|one| self.message.starts_with(one))
+    }
+
     /// Whether this failure is `error`. It also recognizes an error that another node has returned.
     pub fn is(&self, error: Error) -> bool {
         self.code == error.code() && *self == error.into()

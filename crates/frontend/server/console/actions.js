@@ -5,7 +5,7 @@
 
 import { administer } from './api.js';
 import { parseKey, toWire } from './bytes.js';
-import { number, parseSize, plural, size } from './format.js';
+import { exactSize, number, parseSize, plural } from './format.js';
 import { CloseButton, Dialog, Failure, Field, Message, html, refresh, submitted, useLayoutEffect, usePoll, useRef, useState, useWork } from './ui.js';
 
 const list = (text) => text.split(/[\s,]+/).filter(Boolean);
@@ -13,7 +13,7 @@ const list = (text) => text.split(/[\s,]+/).filter(Boolean);
 function settingsOf({ settings = {}, rules = {} }) {
   const quota = number(settings.quota_bytes);
   return {
-    quota: quota ? size(quota) : '',
+    quota: quota ? exactSize(quota) : '',
     replicas: String(rules.replicas ?? ''),
     constraints: rules.constraints?.join(', ') ?? '',
     leaders: rules.leader_preferences?.join(', ') ?? '',

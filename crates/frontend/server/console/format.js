@@ -8,13 +8,22 @@ export const plural = (value, noun) => `${count(value)} ${noun}${number(value) =
 export const sentence = (text) => (/[.!?]$/.test(text) ? text : `${text}.`).replace(/^\w/, (first) => first.toUpperCase());
 export const cut = (text, length = 200) => (text.length > length ? `${text.slice(0, length)}…` : text);
 
-function scaled(value, units) {
+function scaled(value, units, step = 1000) {
   let [rest, unit] = [number(value), 0];
-  for (; rest >= 999.5 && unit < units.length - 1; unit += 1) rest /= 1000;
+  for (; rest >= 999.5 && unit < units.length - 1; unit += 1) rest /= step;
   return `${Number(rest.toPrecision(rest < 10 ? 2 : 3))}${units[unit]}`;
 }
 
-export const size = (bytes) => scaled(bytes, [' B', ' kB', ' MB', ' GB', ' TB', ' PB']);
+export const size = (bytes) => scaled(bytes, [' B', ' KiB', ' MiB', ' GiB', ' TiB', ' PiB'], 1024);
+
+/** A size that somebody has set, with the largest unit that divides it, as on the command line. */
+export function exactSize(value) {
+  const bytes = number(value);
+  const units = [...'TGMK'].flatMap((letter, at) => [[1024 ** (4 - at), `${letter}iB`], [1000 ** (4 - at), `${letter.replace('K', 'k')}B`]]);
+  const unit = units.find(([length]) => bytes % length === 0 && bytes / length < 100000);
+  return unit ? `${bytes / unit[0]} ${unit[1]}` : size(bytes);
+}
+
 export const rate = (perSecond) => scaled(perSecond, ['/s', 'k/s', 'M/s']);
 export const latency = (us) => scaled(us, [' µs', ' ms', ' s']);
 

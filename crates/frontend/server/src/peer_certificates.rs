@@ -2,7 +2,7 @@
 //!
 //! A connection between two nodes outlasts any change of their files. So a wrong certificate, or a trust bundle without the authority
 //! of a peer, does no harm until the next restart. Only a peer knows what it accepts. So each node regularly opens a new connection to
-//! some of its running peers, which tests the certificates of both ends.
+//! some of its peers, which tests the certificates of both ends. A peer that seems down may run, and be refused since its restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,8 +22,8 @@ pub(crate) async fn follow(node: Handle) {
     loop {
         tokio::time::sleep(ROUND_INTERVAL).await;
         let nodes = node.nodes();
-        let running = nodes.iter().filter(|one| one.id != node.member_id() && one.is_up());
-        let peers: BTreeMap<_, _> = running.map(|one| (one.id, one.label())).collect();
+        let others = nodes.iter().filter(|one| one.id != node.member_id());
+        let peers: BTreeMap<_, _> = others.map(|one| (one.id, one.label())).collect();
         rejections.retain(|id, _| peers.contains_key(id));
 
         let mut due: BTreeSet<_> = rejections.keys().copied().collect();
@@ -36,7 +36,8 @@ pub(crate) async fn follow(node: Handle) {
                 Ok(Some(rejection)) => drop(rejections.insert(id, rejection)),
                 Ok(None) => drop(rejections.remove(&id)),
                 // A broken link says nothing about the certificates.
-                Err(_) => {}
+                Err(_) if nodes.iter().any(|one| one.id == id && one.is_up()) => {}
+                Err(_) => drop(rejections.remove(&id)),
             }
         }
 

@@ -106,9 +106,9 @@ impl BackupCommand {
             Self::Status => configure::status(cluster, only.as_deref()).await,
             Self::List(args) => args.run(cluster, only.as_deref(), Inspection::List).await,
             Self::Verify(args) => args.run(cluster, only.as_deref(), Inspection::Verify).await,
-            Self::Restore(args) => args.run(cluster).await,
-            Self::Export(args) => args.run(cluster).await,
-            Self::Delete(args) => args.run(cluster).await,
+            Self::Restore(args) => args.run(cluster, only.as_deref()).await,
+            Self::Export(args) => args.run(cluster, only.as_deref()).await,
+            Self::Delete(args) => args.run(cluster, only.as_deref()).await,
             Self::Save { dir } => directory::run(cluster, &dir, only.as_deref()).await,
         }
     }

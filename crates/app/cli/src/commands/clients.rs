@@ -171,12 +171,19 @@ async fn as_either<T>(
     let (administrator, selected) = cluster.as_administrator();
     match call(&administrator.client, selected.clone().unwrap_or_default()).await {
         Err(client::Error::Rejected(status))
-            if selected.is_some() && status.code != Code::NotFound =>
+            if selected.is_some() && is_no_administrator(&status) =>
         {
             call(&cluster.client, String::new()).await
         }
         outcome => outcome,
     }
+}
+
+/// etcd's errors for a failed login and for a missing user have the code of invalid arguments.
+fn is_no_administrator(status: &client::error::Status) -> bool {
+    let of_login = [keyspace::Error::AuthFailed, keyspace::Error::UserEmpty];
+    !matches!(status.code, Code::NotFound | Code::InvalidArgument)
+        || of_login.iter().any(|error| status.message == error.to_string())
 }
 
 pub(super) fn warn_of_missing(coverage: Option<&pb::Coverage>) {

@@ -49,7 +49,7 @@ Examples:
   quorate debug profile --node m1 --duration 10s
   go tool pprof -top quorate-cpu.pprof")]
 pub(crate) struct ProfileArgs {
-    /// The file to create
+    /// The file to write. An existing one is replaced
     #[arg(default_value = "quorate-cpu.pprof")]
     file: PathBuf,
     /// The name or id of the node; not needed if the cluster has only one
@@ -62,6 +62,9 @@ pub(crate) struct ProfileArgs {
 
 impl ProfileArgs {
     pub(super) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+        if self.duration.is_zero() || self.duration > Duration::from_secs(300) {
+            return Err(Exit::bad_args("--duration must be above 0, and at most 5m"));
+        }
         let nodes = node::list(client).await?.nodes;
         let node = match (&self.node, &nodes[..]) {
             (Some(name), _) => node::find_in(&nodes, name)?,

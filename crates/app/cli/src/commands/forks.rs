@@ -64,7 +64,8 @@ async fn newer_backups(
     }
     for (name, pb::BackupChain { id, last_revision, deleted_ms, .. }) in latest {
         match survived.get(name.as_str()) {
-            Some(&own) if own < last_revision => eprintln!(
+            // Without any replica, the command advises a restore under the same name.
+            Some(&own) if 0 < own && own < last_revision => eprintln!(
                 "The backup of {name} is newer than its survivor: revision {last_revision} instead of {own}. \
                  `quorate backup restore {name} --chain {id} --as NEW` restores it after the recovery."
             ),

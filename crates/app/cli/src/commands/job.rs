@@ -56,9 +56,18 @@ impl JobCommand {
             Self::List { all } => {
                 let mut jobs = client.jobs(pb::JobListRequest { ended: all, id: 0 }).await?;
                 jobs.retain(|job| selected.as_ref().is_none_or(|name| *name == job.keyspace));
+                if let Some(name) = selected.as_ref().filter(|_| jobs.is_empty()) {
+                    // A mistyped name must not look like a keyspace without jobs.
+                    client.keyspace(name).await?;
+                }
                 print(&JobList(jobs, super::node::list(client).await?.nodes), *style)
             }
             Self::Cancel { id } => {
+                if selected.is_some() {
+                    for job in client.jobs(pb::JobListRequest { ended: false, id }).await? {
+                        super::check_selected(selected.as_deref(), &job.keyspace)?;
+                    }
+                }
                 client.job_cancel(id).await?;
                 let object = Object::default().with("id", id).with("state", "cancelled");
                 print_outcome(format!("Job {id} is cancelled\n"), object, *style)

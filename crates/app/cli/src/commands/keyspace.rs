@@ -310,7 +310,16 @@ impl KeyspaceCommand {
                 let settings = Some(settings.message());
                 let request =
                     pb::KeyspaceUpdateRequest { name, settings, rules, prefix_rules: Vec::new() };
-                ("updated", vec![update(client, &request).await?])
+                let updated = update(client, &request).await?;
+                let quota_bytes = request.settings.and_then(|given| given.quota_bytes).unwrap_or(0);
+                if (1..updated.size_bytes).contains(&quota_bytes) {
+                    eprintln!(
+                        "Warning: the keyspace already has {}, so it refuses puts with a quota of {}",
+                        text::size(updated.size_bytes),
+                        text::exact_size(quota_bytes)
+                    );
+                }
+                ("updated", vec![updated])
             }
             Self::Copy { from, to, args } => {
                 let original = client.keyspace(&from).await?.settings();

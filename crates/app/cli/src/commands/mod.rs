@@ -290,7 +290,17 @@ impl Cluster {
     pub(crate) fn as_administrator(&self) -> (Self, Option<String>) {
         let mut config = self.client.config().clone();
         let selected = config.keyspace.take();
-        (Self { client: Client::new(config), style: self.style }, selected)
+        (Self { client: self.client.with_config(config), style: self.style }, selected)
+    }
+}
+
+/// Fails if `--keyspace` has `selected` another keyspace than the one that a command names. The user may have meant either.
+pub(crate) fn check_selected(selected: Option<&str>, named: &str) -> Result<()> {
+    match selected {
+        Some(other) if other != named => Err(Exit::bad_args(format!(
+            "this concerns keyspace {named}, but --keyspace or QUORATE_KEYSPACE selects {other}. Omit that, or correct the command"
+        ))),
+        _ => Ok(()),
     }
 }
 

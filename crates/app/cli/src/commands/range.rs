@@ -147,6 +147,11 @@ impl RangeCommand {
             }
             Self::Merge { key } => waiting("merging", merge(client, name, key)).await?,
             Self::Move { range, from, to, leader, .. } => {
+                if selected.is_some()
+                    && list(client, selected).await?.iter().all(|one| one.range != range)
+                {
+                    return Err(Exit::bad_args(format!("keyspace {name} has no range {range}")));
+                }
                 let request =
                     pb::RangeMoveRequest { range, from: id_of(from)?, to: id_of(to.or(leader))? };
                 vec![waiting("moving", move_range(client, request)).await?]

@@ -43,7 +43,8 @@ impl StatusArgs {
     /// If the request fails, or a problem is critical.
     pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
         let status = Status(super::waiting("asking all nodes", super::node::list(client)).await?);
-        let is_critical = status.0.problems.iter().any(|problem| problem.is_critical);
+        let is_critical =
+            status.0.problems.iter().any(|problem| problem.is_critical) || status.precedes_outage();
         if self.all {
             print(&FullStatus(status), *style)?;
         } else {

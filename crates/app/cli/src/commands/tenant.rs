@@ -53,6 +53,8 @@ Example:
         /// Also clear the alarm CORRUPT. Never do that after a standby has taken over: both keyspaces would then accept writes
         #[arg(long)]
         corrupt: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// Show the locks and elections of a keyspace: who holds them, and who waits
     #[command(after_help = "\
@@ -104,6 +106,10 @@ impl TenantCommand {
         let Cluster { client, style } = cluster;
         match self {
             Self::Compact { name, rev, confirmation } => {
+                // A wrong name fails before the question.
+                if !confirmation.is_given() {
+                    client.keyspace(&name).await?;
+                }
                 let end =
                     rev.map_or("its newest revision".to_owned(), |rev| format!("revision {rev}"));
                 confirmation
@@ -115,7 +121,14 @@ impl TenantCommand {
                 let had_key = client.keyspace_rotate_token_key(&name).await?;
                 print(&tenant::token_key_rotated(&name, had_key), *style)
             }
-            Self::Disarm { name, corrupt } => disarm(cluster, &name, corrupt).await,
+            Self::Disarm { name, corrupt, confirmation } => {
+                if corrupt {
+                    confirmation.ask(&format!(
+                        "If a standby has taken over from keyspace {name}, both then accept writes, and their data diverges"
+                    ))?;
+                }
+                disarm(cluster, &name, corrupt).await
+            }
             Self::Locks { name, lock } => show_locks(cluster, &name, lock).await,
             Self::ResetRoot { name, confirmation } => {
                 confirmation.ask(&format!(
@@ -136,7 +149,7 @@ async fn disarm(Cluster { client, style }: &Cluster, name: &str, corrupt: bool) 
     let keyspace = waiting("waiting for room", wait_until(client, name, has_room)).await?;
     if !has_room(&keyspace) {
         let advice = format!(
-            "keyspace {name} still uses {} of its quota of {}. Run `quorate keyspace compact {name}`, let its users delete keys, or \
+            "keyspace {name} still uses {} of its quota of {}. If `quorate keyspace compact {name}` has not helped, let its users delete keys, or \
              raise the quota with `quorate keyspace update {name} --quota SIZE`",
             text::size(keyspace.size_bytes),
             text::size(keyspace.settings().quota_bytes())
@@ -152,7 +165,7 @@ async fn disarm(Cluster { client, style }: &Cluster, name: &str, corrupt: bool) 
     print(&tenant::disarmed(name, &response), *style)?;
     if let Some(alarm) = response.remaining.first() {
         let reason = if alarm.alarm() == AlarmType::Corrupt && !corrupt {
-            "read \"The correct replica is unclear\" in docs/guides/runbooks.md before you add --corrupt"
+            "a standby may have taken over. Read \"The correct replica is unclear\" in docs/guides/runbooks.md before you add --corrupt"
         } else {
             "it ends with its cause, which `quorate status` shows"
         };

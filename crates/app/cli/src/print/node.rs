@@ -133,7 +133,8 @@ fn range_rows(keyspaces: &[Keyspace], nodes: &[Node]) -> Rows {
             keyspace.name.clone(),
             if keyspace.leader == 0 { String::new() } else { name_of(nodes, keyspace.leader) },
             names_of(nodes, &keyspace.voters),
-            text::size(keyspace.size_bytes),
+            // Each replica that responds has some bytes.
+            if keyspace.size_bytes == 0 { String::new() } else { text::size(keyspace.size_bytes) },
             // The sequencer counts the calls of its data ranges.
             if keyspace.span.is_some() { String::new() } else { keyspace.calls_per_s.to_string() },
             keyspace.lag_entries.to_string(),

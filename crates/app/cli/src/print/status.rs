@@ -159,6 +159,12 @@ impl Status {
             .with("nodes", list(cluster.nodes.iter().map(node_object)))
     }
 
+    /// Whether most nodes are missing, but the one that answers has not declared a problem yet.
+    pub(crate) fn precedes_outage(&self) -> bool {
+        let up = self.0.nodes.iter().filter(|node| node.health == "up").count();
+        self.0.problems.is_empty() && 2 * up < self.0.nodes.len()
+    }
+
     fn write_text(&self, shows_all: bool, out: &mut String) {
         let NodeListResponse { nodes, keyspaces, moving, problems, observer, margin, .. } = &self.0;
         let up = nodes.iter().filter(|node| node.health == "up").count();
@@ -168,7 +174,9 @@ impl Status {
             let _ = write!(out, "  moving: {moving}  (seen by {name} at {})", date(time_s));
         }
         *out += "\n\n";
-        if problems.is_empty() {
+        if self.precedes_outage() {
+            *out += "Most nodes do not answer. In a few seconds, this command will say what that stops.\n";
+        } else if problems.is_empty() {
             *out += "No problems.\n";
         }
         write_problems(&self.0, out);

@@ -23,7 +23,7 @@ const AVOIDED_OPTIONS: [(&str, &str); 8] = [
 ];
 
 /// The commands that can do something that cannot be undone. Those of etcdctl are missing, because scripts must run unchanged.
-const IRREVERSIBLE: [&str; 15] = [
+const IRREVERSIBLE: [&str; 16] = [
     "backup delete",
     "backup enable",
     "backup restore",
@@ -31,6 +31,7 @@ const IRREVERSIBLE: [&str; 15] = [
     "cluster update",
     "keyspace compact",
     "keyspace delete",
+    "keyspace disarm",
     "keyspace promote",
     "keyspace reset-root",
     "keyspace rule set",

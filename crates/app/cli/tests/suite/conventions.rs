@@ -68,6 +68,7 @@ fn what_cannot_be_undone_names_the_loss_and_needs_yes() {
     for (line, loss) in [
         ("keyspace delete a", "This deletes keyspace a"),
         ("keyspace compact a", "discards the history of keyspace a"),
+        ("keyspace disarm a --corrupt", "both then accept writes"),
         ("keyspace reset-root a", "locks out"),
         ("keyspace update a --auto-compaction 1h", "from off to 1h"),
         ("cluster update --default-auto-compaction 9rev", "from off to 9rev"),
@@ -96,6 +97,29 @@ fn what_cannot_be_undone_names_the_loss_and_needs_yes() {
     json(&server, "backup enable --retention 30d");
     json(&server, "range split m --keyspace a --yes");
     json(&server, "range split t --keyspace a");
+}
+
+#[test]
+fn a_selected_keyspace_is_never_ignored() {
+    let server = Server::start();
+    json(&server, "keyspace create a b");
+    let range = json(&server, "range list --keyspace a")["ranges"][0]["id"].take();
+    for (line, cause) in [
+        ("backup restore a --prefix k --rev 1 --keyspace b", "selects b"),
+        ("backup restore --all --from /no/place --keyspace b", "omit --keyspace"),
+        ("backup delete a --yes --keyspace b", "selects b"),
+        ("backup export a a.db --keyspace b", "selects b"),
+        (&format!("range move {range} --leader m --keyspace b"), "keyspace b has no range"),
+        ("backup status --keyspace c", "keyspace c does not exist"),
+        ("job list --keyspace c", "does not exist"),
+    ] {
+        let output = server.run(line);
+        assert!(
+            !output.status.success() && text(&output).contains(cause),
+            "{line}: {}",
+            text(&output)
+        );
+    }
 }
 
 #[test]

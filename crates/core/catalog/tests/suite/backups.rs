@@ -46,6 +46,21 @@ fn targets(leader: &Leader) -> usize {
 }
 
 #[test]
+fn a_change_for_one_keyspace_keeps_the_policy_of_the_others() {
+    let mut leader = protected();
+    let shorter = |keyspace, url| {
+        let mut change = change(Enable, keyspace, Some(url));
+        change.policy.retention_s = 60;
+        change
+    };
+    let error = leader.request(shorter(Some("shop"), CLUSTER)).unwrap_err();
+    assert!(error.to_string().contains("other keyspaces use"), "{error}");
+    leader.request(change(Enable, Some("shop"), Some(OWN))).unwrap();
+    leader.request(shorter(Some("shop"), OWN)).unwrap();
+    leader.request(shorter(None, CLUSTER)).unwrap();
+}
+
+#[test]
 fn a_keyspace_has_its_own_target_or_none_or_that_of_the_cluster() {
     let mut leader = protected();
     for (action, url, wanted, count) in [

@@ -187,7 +187,7 @@ impl Findings {
             "stalled core threads leave no quorum in",
             restart,
         ));
-        let restore = "restore them from a backup, after deleting them unless it is default";
+        let restore = "run `quorate keyspace delete NAME`, unless it is default, and then `quorate backup restore NAME --reuse-name`. See \"A range is lost\" in docs/guides/runbooks.md";
         all.extend(self.lost.problem(LostRange, "", "no replica is left of", restore));
         let refill = "run `quorate backup restore KEYSPACE --lost-ranges`, unless `quorate job list` shows that it runs. Without a backup, run `quorate range discard-lost --keyspace KEYSPACE`. The keys of the other ranges stay";
         all.extend(self.lost_in_part.problem(LostRange, "data", "no replica is left of", refill));

@@ -101,6 +101,16 @@ impl Phases {
         now.saturating_duration_since(self.began)
     }
 
+    /// The part of `elapsed` in which the call has waited for its client to send the request.
+    pub(crate) fn of_client(&self, elapsed: Duration) -> Duration {
+        let time = |us: u32| Duration::from_micros(us.into());
+        let marked = time(self.took_us[Phase::Request as usize].get());
+        match self.current.get() {
+            Phase::Request => marked + elapsed.saturating_sub(time(self.marked_us.get())),
+            _ => marked,
+        }
+    }
+
     /// Adds the time since the last mark to the current phase. Times saturate at 71 minutes (`u32::MAX` microseconds).
     pub(crate) fn mark(&self, now: Instant) {
         let elapsed_us = u32::try_from(self.elapsed(now).as_micros()).unwrap_or(u32::MAX);

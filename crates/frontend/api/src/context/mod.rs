@@ -536,18 +536,21 @@ impl Context {
         if failed.is_none() {
             self.record.count_written();
         }
-        let is_slow = || took > self.api.config.slow_request && !self.call.may_wait();
+        // A client that delays its own request must not make the service look slow, or failing.
+        let elapsed = self.record.phases.elapsed(now);
+        let of_client = self.record.phases.of_client(elapsed);
+        let served = took.min(elapsed.saturating_sub(of_client));
+        let is_slow = || served > self.api.config.slow_request && !self.call.may_wait();
         let cause = failed.map(|failure| Cause::of(failure, is_slow()));
         if let Some(tracer) = &self.api.tracer {
             self.record.end_span(tracer, &self.client.account, now, failed.zip(cause));
         }
         // Unlike the log of slow requests, the list of slow calls includes the time spent waiting for a rate limit or another node.
-        let elapsed = self.record.phases.elapsed(now);
         if elapsed > self.api.config.slow_request && !self.may_wait() && !self.call.is_extension() {
             self.record.note_slow(&self.api.attribution, &self.client.account, now, failed);
         }
         self.api.metrics.handled(self.call, failed, took);
-        self.count_end(cause, took, elapsed);
+        self.count_end(cause, served, elapsed.saturating_sub(of_client));
         if let Some(record) = self.audit.take() {
             self.record_administration(*record, failed);
         }

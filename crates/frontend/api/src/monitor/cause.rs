@@ -13,8 +13,10 @@ pub(crate) enum Cause {
     Timeout,
     /// The node has too many pending requests, or no memory for more.
     Overload,
-    /// A bug, or corrupt data.
+    /// A bug, or corrupt files.
     Internal,
+    /// The keyspace has the alarm `CORRUPT`, which is a problem of its own. A standby raises it, and so can the root of the keyspace.
+    Corrupt,
     /// The keyspace is at its quota, or the disks have no space for it. etcd's API has one error for both, and each is a problem.
     NoSpace,
     RateLimit,
@@ -35,6 +37,7 @@ impl Cause {
         "timeout",
         "overload",
         "internal",
+        "corrupt",
         "no_space",
         "rate_limit",
         "limit",
@@ -50,6 +53,8 @@ impl Cause {
             Code::Unavailable => Self::Unavailable,
             Code::Canceled | Code::DeadlineExceeded if is_slow => Self::Timeout,
             Code::Canceled | Code::DeadlineExceeded => Self::Canceled,
+            Code::Internal if failure.is_malformed_request() => Self::Invalid,
+            Code::DataLoss if failure.is(Error::Corrupt) => Self::Corrupt,
             Code::Internal | Code::DataLoss => Self::Internal,
             Code::ResourceExhausted if failure.is(Error::TooManyRequests) => Self::Overload,
             Code::ResourceExhausted if failure.is(Error::NoSpace) => Self::NoSpace,
@@ -89,7 +94,9 @@ mod tests {
             (Failure::deadline_exceeded(), true, "timeout", true),
             (Error::TooManyRequests.into(), false, "overload", true),
             (Error::NoLeader.into(), false, "unavailable", true),
-            (Error::Corrupt.into(), false, "internal", true),
+            (Error::Corrupt.into(), false, "corrupt", false),
+            (Failure::internal("unexpected EOF"), true, "invalid", false),
+            (Failure::internal("quorate: a bug"), false, "internal", true),
         ] {
             let cause = Cause::of(&failure, is_slow);
             assert_eq!((Cause::NAMES[cause as usize], cause.is_of_server()), (name, is_of_server));

@@ -25,6 +25,10 @@ const BACKOFF: Backoff = Backoff::constant(Duration::from_secs(1));
 /// The arguments that are keys. Like all messages, an event has keys and nothing else in double quotes, where a debug bundle hides them.
 const KEYS: [&str; 4] = ["key", "range_end", "prefix", "lock"];
 
+/// The arguments for which 0 means that the call has not given one.
+const UNSET_IF_ZERO: [&str; 5] =
+    ["interval_ms", "retention_s", "max_backlog_bytes", "replicas", "revision"];
+
 /// The events that the catalog does not have yet.
 #[derive(Default)]
 pub(crate) struct Changes {
@@ -103,6 +107,7 @@ fn described(object: &Value) -> Vec<String> {
             // The key is escaped, so a quote at its beginning is not a part of it.
             Some(key) if KEYS.contains(&name.as_str()) && key.starts_with('"') => key.to_owned(),
             Some(key) if KEYS.contains(&name.as_str()) && !key.is_empty() => format!("\"{key}\""),
+            _ if *value == 0 && UNSET_IF_ZERO.contains(&name.as_str()) => String::new(),
             _ => shown(value),
         };
         if !shown.is_empty() {

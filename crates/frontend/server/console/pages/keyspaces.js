@@ -2,7 +2,7 @@
 
 import { createKeyspace } from '../actions.js';
 import { administer } from '../api.js';
-import { count, duration, namer, number, plural, rate, size } from '../format.js';
+import { count, duration, exactSize, namer, number, plural, rate, size } from '../format.js';
 import { Badge, Bar, Card, Choice, Heading, Pager, Pending, Search, Table, html, link, usePoll, useState } from '../ui.js';
 
 const PAGE_LENGTH = 50;
@@ -43,7 +43,7 @@ export const reported = (format, field) => (range) => (range.revision ? format(r
 export function quota({ settings = {}, size_bytes: used }) {
   const bytes = number(settings.quota_bytes);
   const share = number(used) / bytes;
-  return bytes ? html`${size(bytes)}<${Bar} share=${share} kind=${share >= 1 ? 'bad' : share >= QUOTA_WARNING ? 'warn' : ''} />` : 'none';
+  return bytes ? html`${exactSize(bytes)}<${Bar} share=${share} kind=${share >= 1 ? 'bad' : share >= QUOTA_WARNING ? 'warn' : ''} />` : 'none';
 }
 
 /** For how long the backup of a keyspace has lacked a change. */

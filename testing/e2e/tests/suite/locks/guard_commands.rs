@@ -214,7 +214,10 @@ fn a_lost_lock_stops_its_command() {
         let guard = shop.wait_for_waiter()?;
         shop.run(&format!(
             "$ROOT lease revoke {}",
-            guard["lease"].as_str().context(guard.to_string())?
+            guard["holder_key"]
+                .as_str()
+                .and_then(|key| key.rsplit('/').next())
+                .context(guard.to_string())?
         ))?;
         ensure!(next.exit_code()? == 0 && hung.exit_code()? == 5);
 

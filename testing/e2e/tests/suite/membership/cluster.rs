@@ -365,7 +365,7 @@ fn read_all(s: &mut Session) -> Result<Vec<String>> {
     let compacted = s.ctl_unrecorded("get '' --prefix --rev=99")?;
     ensure!(compacted.stderr.contains("compacted"), "at 99: {compacted:?}");
     let watch = s.start("watch '' --prefix --rev=100 --prev-kv")?;
-    s.wait_output(watch, "\nz\n", SOON)?;
+    s.wait_output(watch, "\nDELETE\nkey-001\nvalue-191\nkey-001\n\n", SOON)?;
     seen.push(s.stop_unrecorded(watch)?);
     seen.push(s.ctl_unrecorded("lease list")?.stdout);
     Ok(seen)

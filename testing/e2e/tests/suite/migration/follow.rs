@@ -301,7 +301,7 @@ fn unfollow_deletes_the_copy_and_leaves_the_source() -> Result<()> {
         migration.follow("--reuse-name")?;
         migration.source.kill()?;
         fails(migration.unfollow(""), "--force")?;
-        fails(migration.target.administer("job cancel 3"), "keyspace unfollow --yes")?;
+        fails(migration.target.administer("job cancel 3"), "keyspace unfollow prod")?;
         migration.unfollow("--force")?;
         is_deleted(&migration.target)
     })

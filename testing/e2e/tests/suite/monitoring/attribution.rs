@@ -77,6 +77,26 @@ fn write_megabytes(endpoint: &str, count: usize) -> Result<()> {
     })
 }
 
+/// A tenant may name a keyspace in its request, which the command line does only for administrators.
+fn names_no_other_keyspace(endpoint: &str) -> Result<()> {
+    use proto::method::clients;
+    use proto::quorate::v1::{ClientListRequest, SlowCallListRequest};
+    e2e::rpc::block_on(async {
+        let client = e2e::rpc::Client::new(endpoint)?.with_keyspace("shop");
+        let token = client.authenticate("root", "shop").await?;
+        let client = client.with_token(Some(&token));
+        let list = ClientListRequest { keyspace: "bank".into(), ..Default::default() };
+        let slow = SlowCallListRequest { keyspace: "bank".into(), ..Default::default() };
+        for outcome in [
+            client.call::<_, ()>(clients::LIST, &list).await,
+            client.call::<_, ()>(clients::SLOW_CALLS, &slow).await,
+        ] {
+            ensure!(outcome.is_err_and(|error| error.message.contains("whole cluster")));
+        }
+        Ok(())
+    })
+}
+
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn the_largest_writer_and_the_slowest_watcher_come_first() {
@@ -110,10 +130,12 @@ fn the_largest_writer_and_the_slowest_watcher_come_first() {
         for list in ["list", "top", "slow"] {
             let own = entries(&far, &format!("client {list} {SHOP}"))?;
             ensure!(own.iter().all(|one| one["keyspace"] == "shop"), "{own:?}");
-            refused(run(&far, &format!("client {list} bank {SHOP}")), "whole cluster")?;
+            let of_other = format!("client {list} --keyspace=bank --user=root:shop");
+            refused(run(&far, &of_other), "authentication failed")?;
             let of_user = format!("client {list} --keyspace=shop --user=ann:pw");
             refused(run(&far, &of_user), "permission denied")?;
         }
+        names_no_other_keyspace(&far)?;
 
         let forwarded = lagging.iter().find(|one| one["node"] == "m2").context("no watcher")?;
         let close = format!("client close {}", forwarded["id"].as_str().context("no id")?);

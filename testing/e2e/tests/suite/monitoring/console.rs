@@ -77,10 +77,13 @@ impl Site {
 
     fn command(&self, keyspace: &str, line: &str) -> Result<Command> {
         let mut command = command(&self.url(), line)?;
-        command.args(
-            self.files
-                .flags(&format!("--cacert=@ca.crt --cert=@alice.crt --key=@alice.key --keyspace={keyspace} --user=root:{keyspace}")),
-        );
+        command.args(self.files.flags(&format!(
+            "--cacert=@ca.crt --cert=@alice.crt --key=@alice.key --user=root:{keyspace}"
+        )));
+        // The option would narrow the commands for the whole cluster.
+        if keyspace != "default" {
+            command.args(["--keyspace", keyspace]);
+        }
         Ok(command)
     }
 

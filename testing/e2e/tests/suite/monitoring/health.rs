@@ -174,7 +174,7 @@ fn a_range_that_cannot_split_is_a_problem() {
         }
         shows(&first, "status", "because one key and its history fill it")?;
         shows(&first, "events", "because one key and its history fill it")?;
-        ensure!(run(&first, "top --once --largest-keys --keyspace a")?.contains(" k"));
+        ensure!(run(&first, "top --once --largest-keys")?.contains(" k"));
         let advice = Advice::wait(&first, "large_range", "keyspace a")?;
         advice.run("--auto-compaction", &["--yes"])?;
         advice.follow("keyspace compact", &["--yes"])?;

@@ -153,7 +153,7 @@ fn lists_answer_without_a_quorum_and_a_recovered_cluster_warns_until_it_has_grow
     }
     let status = site.shows("status", &["the catalog has no quorum"])?;
     ensure!(!status.contains("survives"), "{status}");
-    site.shows("recover", &["Keyspaces without a quorum: 2, and the catalog."])?;
+    site.shows("cluster recover", &["Keyspaces without a quorum: 2, and the catalog."])?;
 
     site.run("cluster recover --lost m3,m4,m5 --yes")?;
     let warning =
@@ -229,8 +229,21 @@ fn a_certificate_that_peers_will_refuse_is_reported_before_a_restart() -> Result
     install(&site.certs, "new", "m3")?;
     site.shows("status", &[&format!("node m2 {warning}"), "its authority is not trusted there"])?;
     site.asked = 1;
-    site.shows("status", &[&format!("node m2 {warning}"), "was not signed", "trust bundle of m2"])?;
-    trust(&site.certs, "m2", &["old", "new"])?;
+    site.shows(
+        "status",
+        &[&format!("node m2 {warning}"), "no trusted authority", "trust bundle of m2"],
+    )?;
+    site.shows("node can-stop m3", &[warning])?;
+
+    // The warning explains why a node that has restarted nevertheless cannot return.
+    site.cluster.servers[2].kill()?;
+    trust(&site.certs, "m1", &["old"])?;
+    site.shows("status", &["node m3 is down"])?;
+    site.cluster.servers[2].restart()?;
+    site.shows("status", &["node m3 is down", warning])?;
+    for name in ["m1", "m2"] {
+        trust(&site.certs, name, &["old", "new"])?;
+    }
     site.shows("status", &["No problems."])?;
 
     site.cluster.servers[2].kill()?;

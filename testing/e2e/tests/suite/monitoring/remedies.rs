@@ -73,7 +73,7 @@ fn a_backup_outlasts_its_store_and_continues_in_another() -> Result<()> {
 
     let advice = break_store("3")?;
     ensure!(run(&endpoint, "backup status")?.contains("ot a directory"), "the last error");
-    run(&endpoint, "backup enable --max-backlog 1GiB")?;
+    run(&endpoint, "backup enable --max-backlog 1GiB --no-wait")?;
     run(&endpoint, "bench put --total 40 --value-size 100kB --warm-up 0s --clients 1 --no-fill")?;
     let revision = &json(run(&endpoint, "put k last -w json"))?["header"]["revision"];
     run(&endpoint, &format!("compaction {revision}"))?;
@@ -356,6 +356,12 @@ fn a_snapshot_ends_the_times_in_the_future() -> Result<()> {
         Ok(())
     })?;
     clock.set_clock_ahead(Duration::ZERO)?;
+    eventually("the right clock", || {
+        number += 1;
+        run(&endpoint, &format!("keyspace create probe-{number}"))?;
+        ensure!(is_current(&format!("probe-{number}"), "new")?);
+        Ok(())
+    })?;
     ensure!(!is_current("a", "later")?, "commit times have gone back");
     let file = cluster.file("a.db").display().to_string();
     run(&endpoint, &format!("snapshot save {file} --keyspace a; backup restore b --from {file}"))?;

@@ -37,6 +37,43 @@ fn shows(endpoint: &str, line: &str, text: &str) -> Result<String> {
     wait_for(text, TIMEOUT, || run(endpoint, line).ok().filter(|all| all.contains(text)))
 }
 
+/// Sends a malformed request to the keyspace `default`, and one that never arrives.
+fn a_client_cannot_blame_the_cluster(cluster: &Cluster) -> Result<()> {
+    let server = &cluster.servers[2];
+    e2e::rpc::block_on(async {
+        let stream = tokio::net::TcpStream::connect(server.settings.endpoint()).await?;
+        let (mut client, connection) = h2::client::handshake(stream).await?;
+        tokio::spawn(connection);
+        for (body, is_complete, timeout) in
+            [(&b"\0\0\0\0\x02\xff\xff"[..], true, "1H"), (b"\0", false, "5S")]
+        {
+            let head = http::Request::post("http://node/etcdserverpb.KV/Range")
+                .header("content-type", "application/grpc")
+                .header("grpc-timeout", timeout);
+            let (response, mut request) = client.send_request(head.body(())?, false)?;
+            request.send_data(body.into(), is_complete)?;
+            response.await?;
+        }
+        Ok(())
+    })?;
+    let errors = |cause: &str| {
+        value(
+            server,
+            "/metrics/keyspaces",
+            &format!("quorate_keyspace_call_errors_total{{keyspace=default,cause={cause}}}"),
+        )
+    };
+    assert_eq!([errors("invalid")?, errors("internal")?], [1, 0]);
+    // With the limit of this test, the node's own microseconds make the second call a slow one. So look at its duration.
+    let reads = "quorate_keyspace_call_duration_seconds_bucket{keyspace=default,type=read,le=+Inf}";
+    assert_eq!(value(server, "/metrics/keyspaces", reads)?, 2);
+    let page = http_get(server.settings.client_port, "/metrics/keyspaces", TIMEOUT)?;
+    let sum = "quorate_keyspace_call_duration_seconds_sum{keyspace=\"default\",type=\"read\"} ";
+    let seconds = page.lines().find_map(|line| line.strip_prefix(sum)?.parse::<f64>().ok());
+    ensure!(seconds.is_some_and(|seconds| seconds < 4.0), "{seconds:?}");
+    Ok(())
+}
+
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn each_call_counts_once_for_its_keyspace_and_with_its_cause() {
@@ -59,6 +96,7 @@ fn each_call_counts_once_for_its_keyspace_and_with_its_cause() {
         ] {
             assert_eq!(on_each_node(&cluster, series)?, [0, count, 0], "{series}");
         }
+        a_client_cannot_blame_the_cluster(&cluster)?;
         let of_node = "quorate_server_call_errors_total{cause=no_space}";
         assert_eq!(value(&cluster.servers[1], "/metrics", of_node)?, 1);
         let log = std::fs::read_to_string(&cluster.servers[1].log)?;

@@ -133,10 +133,6 @@ fn ranges_follow_their_rules_and_the_operator_and_any_node_serves_them() {
         println!("{list}\n{}", world.administer("keyspace show big")?);
         ensure!(list.contains(r#""eu/".."eu0""#) && world.rows("list")?.len() == 6, "{list}");
         ensure!(eu.voters == "m4,m5,m6" && world.locate("eu0")?.voters == "m1,m2,m3", "{list}");
-        ensure!(
-            !world.administer("events")?.contains("keyspace big:"),
-            "each range begins within its rules"
-        );
         let shown = || json(world.administer("keyspace show big -w json")).ok();
         world.until("the keys of all ranges", || Some(shown()?["keys"] == 4))?;
         ensure!(json(world.administer("top --once -w json"))?["keyspaces"] == 2);

@@ -195,7 +195,7 @@ fn the_alarm_of_a_frozen_keyspace_is_cleared_only_on_request() {
         ensure!(service.run("--keyspace=open alarm list")?.contains("memberID:7"));
         refused(service.administer("keyspace disarm open"), "the alarm CORRUPT remains")?;
         refused(service.run("--keyspace=open put k v"), "corrupt")?;
-        let result = json(service.administer("keyspace disarm open --corrupt -w json"))?;
+        let result = json(service.administer("keyspace disarm open --corrupt --yes -w json"))?;
         ensure!(result["cleared"][0]["member"] == "7", "{result}");
         service.run("--keyspace=open put k v").map(drop)
     })());

@@ -87,8 +87,13 @@ pub(crate) struct DeleteArgs {
 }
 
 impl DeleteArgs {
-    pub(super) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+    pub(super) async fn run(
+        self,
+        Cluster { client, style }: &Cluster,
+        only: Option<&str>,
+    ) -> Result<()> {
         let name = self.name.as_str();
+        crate::commands::check_selected(only, name)?;
         self.confirmation.ask(&format!("This deletes all backups of keyspace {name}"))?;
         let report = if matches!(self.source.source()?, Source::Targets) {
             receive(client.backup_delete(name).await?).await?
@@ -127,7 +132,12 @@ pub(crate) struct ExportArgs {
 }
 
 impl ExportArgs {
-    pub(super) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+    pub(super) async fn run(
+        self,
+        Cluster { client, style }: &Cluster,
+        only: Option<&str>,
+    ) -> Result<()> {
+        crate::commands::check_selected(only, &self.name)?;
         let selection = self.moment.selection(Some(self.name));
         let state = export(client, &self.source, &selection, &self.file).await?;
         print(&exported(&state, &self.file), *style)

@@ -145,7 +145,15 @@ fn hide_if_for_snapshots(arg: clap::Arg) -> clap::Arg {
 }
 
 impl RestoreArgs {
-    pub(super) async fn run(&self, cluster: &Cluster) -> Result<()> {
+    pub(super) async fn run(&self, cluster: &Cluster, only: Option<&str>) -> Result<()> {
+        if self.all && only.is_some() {
+            return Err(Exit::bad_args(
+                "--all concerns all keyspaces, so omit --keyspace, and unset QUORATE_KEYSPACE",
+            ));
+        }
+        for name in self.name.iter().chain(&self.others) {
+            crate::commands::check_selected(only, name)?;
+        }
         if let Some(time_ms) = self.moment.at
             && (self.all || !self.others.is_empty())
         {
@@ -153,7 +161,13 @@ impl RestoreArgs {
             eprintln!("If you retry this command, use --at {}", format_time(time_ms));
         }
         if self.others.is_empty() {
-            return self.run_one(cluster).await;
+            self.run_one(cluster).await?;
+            if self.all {
+                eprintln!(
+                    "A backup lacks the settings of its cluster, such as the default for automatic compaction: see `quorate cluster show`."
+                );
+            }
+            return Ok(());
         }
         let commands = self.for_each_name()?;
         self.check_names(&cluster.client, &commands).await?;

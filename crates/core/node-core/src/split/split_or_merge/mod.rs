@@ -426,10 +426,8 @@ impl<E: Engine> Turn<'_, E> {
             self.coordinate(now, txn, Origin::None, None);
         }
         let percent = progress.map_or(0, |one| one.percent - one.percent % REPORTED_PERCENT);
-        if percent > splits_and_merges.copied_percent {
-            return Ok(Progress::MergeCopies { percent });
-        }
-        Ok(Progress::Waits)
+        let has_advanced = percent > splits_and_merges.copied_percent;
+        Ok(if has_advanced { Progress::MergeCopies { percent } } else { Progress::Waits })
     }
 
     /// The fork that a recovery would need now, unless it must wait for the clock.

@@ -290,7 +290,7 @@ mod tests {
         (1..=3000).for_each(|id| get(&all, id));
         let page = all.render(ALL);
         let series = page.lines().filter(|line| !line.starts_with('#')).count();
-        assert_eq!(series, 45 * (LISTED_MAX + 1));
+        assert_eq!(series, 46 * (LISTED_MAX + 1));
         assert_eq!((count_of(&page, "k3000"), count_of(&page, UNLISTED)), (None, Some(2000)));
         assert_eq!(lock(&all.counted).len(), LISTED_MAX);
 
