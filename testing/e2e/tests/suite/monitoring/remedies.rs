@@ -287,18 +287,41 @@ fn a_rate_limit_ends_the_saturation_by_one_key() -> Result<()> {
 
 #[test]
 #[ignore = "ci: needs the server's binary"]
-fn a_drained_node_takes_the_missing_replica_after_it_has_resumed() -> Result<()> {
+fn a_missing_replica_arrives_when_placement_runs_again() -> Result<()> {
     let mut cluster = Cluster::start(&quorate()?, 1)?;
     let first = cluster.endpoints();
-    for name in ["m2", "m3", "m4"] {
-        add_node(&mut cluster, name, &[])?;
-    }
+    add_node(&mut cluster, "m2", &[])?;
+    run(&first, "keyspace create a --replicas 1")?;
     converged(&first, |_| true)?;
-    run(&first, "node drain m4; keyspace create a --replicas 4")?;
+    run(&first, "cluster update --placement paused; keyspace update a --replicas 2")?;
     let advice = Advice::wait(&first, "too_few_replicas", "")?;
-    ensure!(advice.run("range list", &[])?.lines().count() > 1, "no range is listed");
-    run(&first, "node resume m4")?;
+    ensure!(advice.run("range list", &[])?.contains("has 1 of 2 replicas"), "no reason is shown");
+    run(&first, "cluster update --placement running")?;
     advice.wait_for_end()
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_keyspace_without_any_replica_returns_under_its_name() -> Result<()> {
+    let mut cluster = Cluster::start(&quorate()?, 3)?;
+    let endpoints = cluster.endpoints();
+    add_node(&mut cluster, "far", &["--locality=region=far"])?;
+    converged(&endpoints, |_| true)?;
+    let store = cluster.file("store");
+    run(&endpoints, "keyspace create a --replicas 1 --constraint region=far")?;
+    run(
+        &endpoints,
+        &format!("put k v --keyspace a; backup save {} --keyspace a", store.display()),
+    )?;
+    cluster.servers[3].kill()?;
+    eventually("a recovery", || run(&endpoints, "cluster recover --lost far --yes"))?;
+
+    let advice = Advice::wait(&endpoints, "lost_range", "no replica is left of keyspace a")?;
+    advice.follow("keyspace delete", &["NAME=a", "--yes"])?;
+    let from = format!("--from={}", store.display());
+    advice.run("backup restore", &["NAME=a", &from, "--drop-constraints"])?;
+    ensure!(run(&endpoints, "get k --keyspace a --print-value-only")? == "v");
+    Ok(())
 }
 
 #[test]
