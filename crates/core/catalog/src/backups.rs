@@ -430,6 +430,15 @@ impl Backups {
         );
     }
 
+    /// Raises the version of the settings, and returns it. The first change also chooses the salt.
+    fn begin_version(&mut self, nonce: u64) -> u64 {
+        if self.settings.version == 0 {
+            self.settings.salt = nonce;
+        }
+        self.settings.version = self.settings.version.saturating_add(1);
+        self.settings.version
+    }
+
     /// Fails if a change for one keyspace has also changed how others are backed up. A shorter retention would delete their moments.
     fn check_own_policy(&self, before: &Self, id: u64) -> Result<(), Error> {
         let (Some(old), Some(new)) = (before.targets.get(&id), self.targets.get(&id)) else {
@@ -489,11 +498,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
         change.keyspace.map_or_else(|| "the cluster".to_owned(), |name| format!("keyspace {name}"));
     let before = Backups::of(&*editor.txn)?;
     let mut backups = before.clone();
-    if backups.settings.version == 0 {
-        backups.settings.salt = change.nonce;
-    }
-    let version = backups.settings.version.saturating_add(1);
-    backups.settings.version = version;
+    let version = backups.begin_version(change.nonce);
     let event = match (action, change.location) {
         (BackupAction::Enable, Some(location)) => {
             let event = format!("{whose} is backed up to {}", location.url);

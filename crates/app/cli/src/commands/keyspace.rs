@@ -311,14 +311,7 @@ impl KeyspaceCommand {
                 let request =
                     pb::KeyspaceUpdateRequest { name, settings, rules, prefix_rules: Vec::new() };
                 let updated = update(client, &request).await?;
-                let quota_bytes = request.settings.and_then(|given| given.quota_bytes).unwrap_or(0);
-                if (1..updated.size_bytes).contains(&quota_bytes) {
-                    eprintln!(
-                        "Warning: the keyspace already has {}, so it refuses puts with a quota of {}",
-                        text::size(updated.size_bytes),
-                        text::exact_size(quota_bytes)
-                    );
-                }
+                warn_if_above_quota(&updated, request.settings.and_then(|given| given.quota_bytes));
                 ("updated", vec![updated])
             }
             Self::Copy { from, to, args } => {
@@ -332,6 +325,17 @@ impl KeyspaceCommand {
             }
         };
         print_changed(keyspaces, verb, *style)
+    }
+}
+
+/// A quota of 0 is no limit.
+fn warn_if_above_quota(keyspace: &pb::Keyspace, new_quota_bytes: Option<u64>) {
+    if let Some(bytes) = new_quota_bytes.filter(|bytes| (1..keyspace.size_bytes).contains(bytes)) {
+        eprintln!(
+            "Warning: the keyspace already has {}, so it refuses puts with a quota of {}",
+            text::size(keyspace.size_bytes),
+            text::exact_size(bytes)
+        );
     }
 }
 

@@ -347,6 +347,31 @@ impl ProblemAlerts {
     }
 }
 
+fn cause_problems_of_settings(first: &str, alerts: &ProblemAlerts) -> Result<()> {
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let port = format!("keyspace update b --port {}", occupied.local_addr()?.port());
+    let fill = format!("--keyspace a put k {}", "v".repeat(92_000));
+    for (kind, cause, remedy) in [
+        (
+            "placement_paused",
+            "cluster update --placement paused",
+            "cluster update --placement running",
+        ),
+        ("port", &port, "keyspace update b --port 0"),
+        ("quota", &fill, "keyspace update a --quota 1000000"),
+        ("violated_rules", "keyspace update a --survive region", "keyspace update a --survive="),
+        ("too_few_replicas", "keyspace update a --replicas 5", "keyspace update a --replicas 3"),
+    ] {
+        match kind {
+            "port" => e2e::shell::refused(run(first, cause), "no node listens")?,
+            _ => drop(run(first, cause)?),
+        }
+        alerts.fire(&[kind])?;
+        run(first, remedy).and_then(|_| alerts.fire(&[]))?;
+    }
+    Ok(())
+}
+
 fn cause_problems_of_nodes() -> Result<()> {
     let (disk, mut slow) = (SmallDisk::mount(2048)?, None);
     let mut cluster = Cluster::spawn_with(&quorate()?, 3, |node| {
@@ -372,27 +397,7 @@ fn cause_problems_of_nodes() -> Result<()> {
         alerts.0.query("ALERTS{alertname=~\"Quorate.*\", alertname!=\"QuorateSlowSyncs\"}")?;
     ensure!(all.is_empty(), "a healthy cluster: {all:?}");
 
-    let occupied = std::net::TcpListener::bind("127.0.0.1:0")?;
-    let port = format!("keyspace update b --port {}", occupied.local_addr()?.port());
-    let fill = format!("--keyspace a put k {}", "v".repeat(92_000));
-    for (kind, cause, remedy) in [
-        (
-            "placement_paused",
-            "cluster update --placement paused",
-            "cluster update --placement running",
-        ),
-        ("port", &port, "keyspace update b --port 0"),
-        ("quota", &fill, "keyspace update a --quota 1000000"),
-        ("violated_rules", "keyspace update a --survive region", "keyspace update a --survive="),
-        ("too_few_replicas", "keyspace update a --replicas 5", "keyspace update a --replicas 3"),
-    ] {
-        match kind {
-            "port" => e2e::shell::refused(run(&first, cause), "no node listens")?,
-            _ => drop(run(&first, cause)?),
-        }
-        alerts.fire(&[kind])?;
-        run(&first, remedy).and_then(|_| alerts.fire(&[]))?;
-    }
+    cause_problems_of_settings(&first, &alerts)?;
 
     let cut = Cut::link(&nodes[0], &nodes[1]);
     alerts.fire(&["broken_link"])?;
