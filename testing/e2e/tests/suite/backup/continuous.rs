@@ -279,7 +279,7 @@ fn disturb(
             world.store.kill()?;
             progress()?;
         }
-        retry(world, &format!("split {}{round}", rng.choose(&["a", "f", "k", "p"])))?;
+        retry(world, &format!("split --yes {}{round}", rng.choose(&["a", "f", "k", "p"])))?;
         retry(world, "split x")?;
         let ranges = json(retry(world, "list -w json"))?["ranges"].take();
         let range = rng.choose(ranges.as_array().context("no ranges")?);

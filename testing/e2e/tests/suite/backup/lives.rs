@@ -213,9 +213,11 @@ fn the_backup_of_a_standby_proves_no_time_and_grants_no_source() -> Result<()> {
         })?;
         migration.target = {
             let new = Side::quorate(1, None)?;
-            let restore = format!("backup restore prod --from={url}{}", new.port_option());
+            let restore = format!("backup restore prod --from={url}");
             fails(new.administer(&restore), "--accept-privileges")?;
             new.administer(&format!("{restore} --accept-privileges"))?;
+            // The first target still has the port that is in the backup.
+            new.administer(&format!("keyspace update prod{}", new.port_option()))?;
             new
         };
         migration.wait_for_copy(migration.source.connect(0, None)?.put("later")?)?;
@@ -255,7 +257,7 @@ fn the_earlier_moments_remain_after_a_new_key() -> Result<()> {
 fn an_idle_cluster_replaces_the_objects_that_were_deleted() -> Result<()> {
     let side = Side::quorate(1, None)?;
     let url = enable_backup(&side)?;
-    side.administer(&format!("backup enable {url} --retention=60s"))?;
+    side.administer(&format!("backup enable {url} --retention=60s --yes"))?;
     side.administer("put key value")?;
     wait_for_verified(&side, 2)?;
     let store = side.cluster.file("store");

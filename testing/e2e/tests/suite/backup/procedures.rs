@@ -144,7 +144,7 @@ fn a_backup_restores_all_keyspaces_that_it_can_and_names_the_others() {
         new.run("put other 1 --keyspace b")?;
         refused(new.run("backup restore --all --from @backup"), "another keyspace has this name")?;
         let again = new.run("backup restore --all --from @backup --except b")?;
-        assert_eq!(again, "Keyspaces restored: 0, already present: 3");
+        assert_eq!(again.lines().next(), Some("Keyspaces restored: 0, already present: 3"));
         assert_eq!(new.run("get k --keyspace c")?, "k\nlater");
         assert_eq!(new.run("get k --keyspace a --user=root:tenant")?, "k\na");
         let a = &json(new.run("keyspace show a -w json"))?;

@@ -400,7 +400,7 @@ fn a_cache_follows_the_restore_of_a_destroyed_cluster() {
             node.restart()?;
         }
         wait_for("the new cluster", TIMEOUT, || store.administer("get k").ok())?;
-        store.administer(&format!("backup restore --all --from={access}"))?;
+        store.administer(&format!("backup restore --all --from={access} --accept-privileges"))?;
 
         let watch = Watch::start(&server, cache_has(&["kept"])?)?;
         let new = revision(&create("new")?)?;

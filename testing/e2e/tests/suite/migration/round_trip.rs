@@ -33,7 +33,9 @@ fn run(program: &Path, line: &str) -> Result<()> {
 }
 
 fn ctl(version: Version, cluster: &Cluster, line: &str) -> Result<()> {
-    run(&etcd_tool(version, "etcdctl")?, &format!("--endpoints {} {line}", cluster.endpoints()))
+    // The login counts as a part of dialing.
+    let options = format!("--endpoints {} --dial-timeout 2m", cluster.endpoints());
+    run(&etcd_tool(version, "etcdctl")?, &format!("{options} {line}"))
 }
 
 /// Creates all keys, changes every fourth one, and deletes every tenth one. Returns the last revision.

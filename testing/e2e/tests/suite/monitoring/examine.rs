@@ -194,7 +194,7 @@ fn pprof_reads_the_profile_of_a_busy_node() -> Result<()> {
     let profile =
         |options: &str| run(&first, &format!("debug profile {} {options}", file.display()));
     refused(profile("--duration=1s"), "select a node")?;
-    refused(profile("--node=m2 --duration=1h"), "from 1ms to 300s")?;
+    refused(profile("--node=m2 --duration=1h"), "at most 5m")?;
     ensure!(!file.exists());
 
     let mut load = e2e::shell::command(&second, "bench put --duration=10m")?;

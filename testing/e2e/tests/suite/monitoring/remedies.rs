@@ -11,7 +11,7 @@ use e2e::cluster::Cluster;
 use e2e::consul::Site;
 use e2e::disk::SlowSyncs;
 use e2e::follow::{Migration, Side, eventually};
-use e2e::shell::{Running, add_node, command, converged, etcdctl, json, run};
+use e2e::shell::{Running, add_node, command, converged, etcdctl, json, refused, run};
 use e2e::tools::{Version, quorate};
 use e2e::traffic::Traffic;
 
@@ -55,7 +55,7 @@ fn a_backup_outlasts_its_store_and_continues_in_another() -> Result<()> {
     std::fs::create_dir(&other)?;
     let restores = |name: &str, options: &str, value: &str| {
         eventually("the backup", || {
-            run(&endpoint, &format!("backup restore default --as {name} {options}"))
+            run(&endpoint, format!("backup restore default --as {name} {options}").trim_end())
         })?;
         ensure!(run(&endpoint, &format!("get k --keyspace {name} --print-value-only"))? == value);
         Ok(())
@@ -314,7 +314,8 @@ fn a_keyspace_without_any_replica_returns_under_its_name() -> Result<()> {
         &format!("put k v --keyspace a; backup save {} --keyspace a", store.display()),
     )?;
     cluster.servers[3].kill()?;
-    eventually("a recovery", || run(&endpoints, "cluster recover --lost far --yes"))?;
+    Advice::wait(&endpoints, "no_quorum", "keyspace a")?;
+    refused(run(&endpoints, "cluster recover --lost far --yes"), "without any replica: 1")?;
 
     let advice = Advice::wait(&endpoints, "lost_range", "no replica is left of keyspace a")?;
     advice.follow("keyspace delete", &["NAME=a", "--yes"])?;

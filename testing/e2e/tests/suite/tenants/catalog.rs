@@ -140,7 +140,7 @@ fn a_node_that_restarts_without_a_quorum_remembers_its_administrators() {
         eventually(&third, "--user root:admin node list")?;
         refused(run(&third, "get a --consistency s"), "user name is empty")?;
         refused(run(&third, "cluster recover --yes --lost m1,m2"), "user name is empty")?;
-        eventually(&third, "--user root:admin recover --lost m1,m2")?;
+        eventually(&third, "--user root:admin cluster recover --yes --lost m1,m2")?;
         ensure!(eventually(&third, "--user root:admin get a --print-value-only")? == "1");
         Ok(())
     })());

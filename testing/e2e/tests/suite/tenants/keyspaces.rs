@@ -303,19 +303,17 @@ fn a_name_returns_only_on_request_and_not_for_old_connections() {
             let client = client.with_keyspace(keyspace);
             Ok(client.call::<_, ()>(proto::method::kv::PUT, &put).await.map(|()| String::new())?)
         };
-        for line in ["create a", "copy b a", &format!("restore a {}", file.display())] {
+        let restore = format!("backup restore a --from {}", file.display());
+        for line in ["keyspace create a", "keyspace copy b a", &restore] {
             let mut clients = Vec::new();
             for server in &cluster.servers {
                 clients.push(Client::new(&server.settings.endpoint())?);
                 put(&clients[clients.len() - 1], "b").await?;
             }
             run(&main, "keyspace delete a --yes")?;
-            refused(
-                run(&main, &format!("keyspace {line}")),
-                "keyspace a has the name of a deleted",
-            )?;
+            refused(run(&main, line), "keyspace a has the name of a deleted")?;
             // One of the two nodes forwards the calls.
-            run(&main, &format!("keyspace {line} --reuse-name --replicas 1"))?;
+            run(&main, &format!("{line} --reuse-name --replicas 1"))?;
             for client in &clients {
                 // After this write, the node knows the new keyspace.
                 put(client, "default").await?;
