@@ -2,7 +2,7 @@
 //!
 //! `docs/internals/advice.md` lists the test of each command.
 
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -11,7 +11,7 @@ use e2e::cluster::Cluster;
 use e2e::consul::Site;
 use e2e::disk::SlowSyncs;
 use e2e::follow::{Migration, Side, eventually};
-use e2e::shell::{Running, add_node, command, converged, etcdctl, json, refused, run};
+use e2e::shell::{Running, add_node, command, converged, etcdctl, json, output, refused, run};
 use e2e::tools::{Version, quorate};
 use e2e::traffic::Traffic;
 
@@ -198,7 +198,7 @@ fn the_remedies_for_a_frozen_source_and_for_a_thawed_one_work() -> Result<()> {
 
         Advice::wait(&endpoint, "source", "not frozen")?;
         let path = both.target.cluster.file("events");
-        let mut watch = std::process::Command::new(e2e::tools::etcd_tool(Version::V37, "etcdctl")?);
+        let mut watch = Command::new(e2e::tools::etcd_tool(Version::V37, "etcdctl")?);
         watch.args(["--endpoints", &source, "watch", "--prefix", "", "--rev"]);
         watch.arg(revision.to_string()).stdin(Stdio::null());
         let _watch = Running(watch.stdout(std::fs::File::create(&path)?).spawn()?);
@@ -261,14 +261,28 @@ fn a_node_with_a_slow_disk_or_a_quarantined_replica_is_replaced() -> Result<()> 
     Ok(())
 }
 
-#[test]
-#[ignore = "night, alone: saturates a core"]
-fn a_rate_limit_ends_the_saturation_by_one_key() -> Result<()> {
-    // The node shares one processor with its clients, so it cannot keep up on any machine.
+/// Starts a node whose core thread gets a tenth of a processor, so that it cannot keep up on any machine. The other process takes the rest.
+fn with_slow_core_thread() -> Result<(Cluster, Running)> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let (_, allowed) = status.split_once("Cpus_allowed_list:").context("no processors")?;
     let processor = allowed.trim().split(['-', ',', '\n']).next().unwrap_or_default();
     let cluster = Cluster::start(&quorate()?.under(&["taskset", "-c", processor]), 1)?;
+    let pid = cluster.servers[0].pid().context("the node does not run")?;
+    for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+        let thread = thread?;
+        let name = std::fs::read_to_string(thread.path().join("comm")).unwrap_or_default();
+        if name.starts_with("core-") {
+            output(Command::new("renice").args(["-n", "10", "-p"]).arg(thread.file_name()))?;
+        }
+    }
+    let spin = ["-c", processor, "sh", "-c", "while :; do :; done"];
+    Ok((cluster, Running(Command::new("taskset").args(spin).spawn()?)))
+}
+
+#[test]
+#[ignore = "night, alone: saturates a core"]
+fn a_rate_limit_ends_the_saturation_by_one_key() -> Result<()> {
+    let (cluster, _competitor) = with_slow_core_thread()?;
     let endpoint = cluster.endpoints();
     run(&endpoint, "keyspace create hot")?;
     let load = "bench put --keyspace hot --key-space 1 --clients 500 --duration 10m --quiet";
