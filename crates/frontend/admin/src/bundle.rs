@@ -70,7 +70,9 @@ pub(crate) async fn bundle(
         hide_keys(&mut one.text);
     }
     for range in &mut ranges {
-        range.problems.iter_mut().for_each(hide_keys);
+        for text in &mut range.problems {
+            hide_keys(text);
+        }
         for rule in &mut range.prefix_rules {
             rule.prefix.clear();
         }
