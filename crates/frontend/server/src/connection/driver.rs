@@ -200,6 +200,10 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Driver<I> {
                     self.start(stream, &head, RequestBody::Complete(None));
                 }
                 Some(Event::Request { stream, head, end: false }) => {
+                    // Some clients send many heads before their messages. Growing in steps would copy them again and again.
+                    if self.waiting.len() == 1 {
+                        self.waiting.reserve_exact(WAITING_LEN);
+                    }
                     self.waiting.push_back((stream, head));
                     if self.waiting.len() > WAITING_LEN {
                         self.start_oldest();
