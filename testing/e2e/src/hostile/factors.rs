@@ -142,7 +142,7 @@ pub const FACTORS: &[Factor] = &[
     },
     Factor {
         name: "leases",
-        limits: &["leases in a keyspace"],
+        limits: &["leases in a keyspace", "`keyspace locks`"],
         raise: |plan, rng| {
             if plan.data.leases == Leases::None {
                 plan.data.leases = rng.choose(&[Leases::One, Leases::Many(20_000)]);

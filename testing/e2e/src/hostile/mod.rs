@@ -289,6 +289,9 @@ impl Testbed {
         let outcomes = self.runtime.block_on(tenant.attack(plan))?;
         self.cluster.check_alive()?;
         self.administer(&format!("keyspace update {name} --rate-limit=0"), true)?;
+        if plan.data.leases != Leases::None {
+            self.administer(&format!("keyspace locks {name}"), true)?;
+        }
         // A deletion needs space for its history until it is compacted.
         if !plan.actions.iter().any(|action| action.call.deletes()) {
             let size_bytes = self.size_bytes(name, TIMEOUT)?;
