@@ -159,7 +159,8 @@ fn join_paragraphs(command: clap::Command) -> clap::Command {
     let command = command.mut_subcommands(join_paragraphs);
     let Some(text) = command.get_after_help().map(ToString::to_string) else { return command };
     let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
-    let (mut joined, mut continues) = (String::new(), false);
+    let mut joined = String::new();
+    let mut continues = false;
     for line in text.lines() {
         if !joined.is_empty() {
             joined.push(if continues && is_prose(line) { ' ' } else { '\n' });

@@ -93,7 +93,8 @@ impl BackupCommand {
         let (cluster, only) = cluster.as_administrator();
         let cluster = &cluster;
         let is_narrowed = !matches!(self, Self::Restore(_) | Self::Export(_) | Self::Delete(_));
-        if let Some(name) = only.as_deref().filter(|_| is_narrowed)
+        if is_narrowed
+            && let Some(name) = only.as_deref()
             && std::env::var("QUORATE_KEYSPACE").is_ok_and(|variable| variable == name)
         {
             // The user may have forgotten the variable, and must not believe that all keyspaces are protected.

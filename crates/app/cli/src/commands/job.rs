@@ -56,7 +56,9 @@ impl JobCommand {
             Self::List { all } => {
                 let mut jobs = client.jobs(pb::JobListRequest { ended: all, id: 0 }).await?;
                 jobs.retain(|job| selected.as_ref().is_none_or(|name| *name == job.keyspace));
-                if let Some(name) = selected.as_ref().filter(|_| jobs.is_empty()) {
+                if let Some(name) = &selected
+                    && jobs.is_empty()
+                {
                     // A mistyped name must not look like a keyspace without jobs.
                     client.keyspace(name).await?;
                 }

@@ -174,7 +174,9 @@ pub(super) async fn disable(
 pub(super) async fn status(Cluster { client, style }: &Cluster, only: Option<&str>) -> Result<()> {
     let mut keyspaces = crate::commands::keyspace::known(client, *style).await?;
     keyspaces.retain(|keyspace| only.is_none_or(|name| name == keyspace.name));
-    if let Some(name) = only.filter(|_| keyspaces.is_empty()) {
+    if let Some(name) = only
+        && keyspaces.is_empty()
+    {
         return Err(Exit::failed(format!("keyspace {name} does not exist")));
     }
     print(&backup::status(&client.backup_targets(only).await?, &keyspaces), *style)
