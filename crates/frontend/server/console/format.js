@@ -16,7 +16,7 @@ function scaled(value, units, step = 1000) {
 
 export const size = (bytes) => scaled(bytes, [' B', ' KiB', ' MiB', ' GiB', ' TiB', ' PiB'], 1024);
 
-/** A size that somebody has set, with the largest unit that divides it, as on the command line. */
+/** A size that an administrator has set, with the largest unit that divides it, as on the command line. */
 export function exactSize(value) {
   const bytes = number(value);
   const units = [...'TGMK'].flatMap((letter, at) => [[1024 ** (4 - at), `${letter}iB`], [1000 ** (4 - at), `${letter.replace('K', 'k')}B`]]);

@@ -73,7 +73,7 @@ Examples:
     /// Give the user root of a keyspace a new password
     #[command(after_help = "\
 The command asks for the password, or reads it from stdin. Clients with the old one can no longer
-log in. Whoever knows the new one can read all values, so `quorate events` names who has set it.
+log in. A client with the new one can read all values, so `quorate events` names who has set it.
 
 Examples:
   quorate keyspace reset-root shop

@@ -236,7 +236,7 @@ async fn verify_simple(keyspace: &Rc<Keyspace>, token: &str) -> Result<Option<Cl
     let mut permissions = keyspace.permissions.borrow_mut();
     let key = permissions.token_key(&view)?;
     let claims = key.and_then(|key| tokens::verify(&Jwt::of_secret(&key), signed));
-    // Whoever has stolen the key could claim a future auth revision. The cache would then keep that token valid after the key has changed.
+    // An attacker with the key could claim a future auth revision. The cache would then keep that token valid after the key has changed.
     let revision = permissions.revision(&view)?;
     Ok(claims.filter(|claims| claims.has_index(suffix)).map(|claims| claims.not_after(revision)))
 }
