@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 use api::audit::short;
 use api::{Context, Dispatcher, Failure};
@@ -17,6 +18,7 @@ use proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest};
 use proto::quorate::v1 as pb;
 use serde_json::json;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 
 use crate::keyspaces::{administer, find};
 
@@ -24,6 +26,11 @@ use crate::keyspaces::{administer, find};
 const LEASES_MAX: usize = 2000;
 const LOCKS_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 1024;
+
+/// The time for each of the two steps of a search, unless a third of the caller's timeout is less.
+///
+/// The counts alone do not bound the work. In a split keyspace, the list of a lease's keys is a transaction in each range that has some.
+const STEP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The number of leases whose keys a search reads at the same time.
 const LEASES_AT_ONCE: usize = 8;
@@ -44,19 +51,26 @@ pub(crate) async fn list(
     }
     find(&catalog, &name)?;
     let tenant = Dispatcher::of_node(&context.api, &name);
-    let (found, entries_max) = if lock.is_empty() {
-        (search(&tenant).await?, ENTRIES_OF_EACH_MAX)
-    } else {
-        (Found { names: [lock].into(), is_incomplete: false }, ENTRIES_OF_ONE_MAX)
-    };
+    if !lock.is_empty() {
+        let queue = read_queue(&tenant, lock, ENTRIES_OF_ONE_MAX).await?;
+        let locks = if queue.total > 0 { vec![queue] } else { Vec::new() };
+        return Ok(pb::KeyspaceLocksResponse { locks, is_incomplete: false });
+    }
+    let step_time = context.options.timeout.map_or(STEP_TIME_MAX, |all| STEP_TIME_MAX.min(all / 3));
+    let Found { names, is_incomplete } = find_names(&tenant, step_time).await?;
+    let deadline = Instant::now() + step_time;
     let mut locks = Vec::new();
-    for name in found.names {
-        let queue = read_queue(&tenant, name, entries_max).await?;
+    for name in names {
+        let Ok(queue) = timeout_at(deadline, read_queue(&tenant, name, ENTRIES_OF_EACH_MAX)).await
+        else {
+            return Ok(pb::KeyspaceLocksResponse { locks, is_incomplete: true });
+        };
+        let queue = queue?;
         if queue.total > 0 {
             locks.push(queue);
         }
     }
-    Ok(pb::KeyspaceLocksResponse { locks, is_incomplete: found.is_incomplete })
+    Ok(pb::KeyspaceLocksResponse { locks, is_incomplete })
 }
 
 /// The names of locks.
@@ -89,8 +103,10 @@ fn parse_entry(key: &[u8]) -> Option<(&[u8], i64)> {
     Some((&key[..slash], lease))
 }
 
-async fn search(tenant: &Dispatcher) -> Result<Found, Failure> {
+async fn find_names(tenant: &Dispatcher, time_max: Duration) -> Result<Found, Failure> {
+    // This call has no deadline of ours. So a keyspace that does not answer causes an error, and not an incomplete list.
     let mut leases = tenant.leases().await?.leases;
+    let deadline = Instant::now() + time_max;
     let mut found = Found { is_incomplete: leases.len() > LEASES_MAX, ..Found::default() };
     leases.truncate(LEASES_MAX);
     let mut leases = leases.into_iter();
@@ -101,7 +117,11 @@ async fn search(tenant: &Dispatcher) -> Result<Found, Failure> {
             let request = LeaseTimeToLiveRequest { id: lease.id, keys: true };
             reads.spawn_local(async move { tenant.lease_time_to_live(&request).await });
         }
-        let Some(read) = reads.join_next().await else { return Ok(found) };
+        let read = match timeout_at(deadline, reads.join_next()).await {
+            Ok(Some(read)) => read,
+            Ok(None) => return Ok(found),
+            Err(_) => return Ok(Found { is_incomplete: true, ..found }),
+        };
         let lease = read.map_err(|error| Failure::internal(error.to_string()))??;
         for key in &lease.keys {
             found.add(key, lease.id);

@@ -664,7 +664,7 @@ pub struct KeyspaceLocksResponse {
     /// At most 100.
     #[prost(message, repeated, tag = "1")]
     pub locks: ::prost::alloc::vec::Vec<LockQueue>,
-    /// Whether a limit has ended the search: it reads 2,000 leases, and skips names above 1 KiB.
+    /// Whether a limit has ended the search: it reads 2,000 leases, skips names above 1 KiB, and takes at most 10 s.
     #[prost(bool, tag = "2")]
     pub is_incomplete: bool,
 }

@@ -103,12 +103,15 @@ impl EnableArgs {
 
     /// Asks before a shorter retention of an existing target, because the nodes then delete its older objects.
     async fn confirm_retention(&self, client: &Client, only: Option<&str>) -> Result<()> {
-        let Some(new) = self.retention.filter(|_| !self.confirmation.is_given()) else {
+        let Some(new) = self.retention else { return Ok(()) };
+        if self.confirmation.is_given() {
             return Ok(());
-        };
+        }
         let place =
             |url: &str| url.split('?').next().unwrap_or(url).trim_end_matches('/').to_owned();
-        for target in client.backup_targets(only.filter(|_| self.url.is_none())).await? {
+        // A URL may name the target of any keyspace.
+        let keyspace = if self.url.is_some() { None } else { only };
+        for target in client.backup_targets(keyspace).await? {
             let url = target.location.unwrap_or_default().url;
             let is_changed = match &self.url {
                 Some(given) => place(given) == place(&url),
