@@ -287,13 +287,14 @@ pub fn refill_temporarily(
     Ok((state.view(), leased))
 }
 
-/// Checks that the directory is empty or does not exist. Returns whether it exists.
+/// Checks that the directory is empty apart from `lost+found`, or does not exist. Returns whether it exists.
 fn is_free(path: &Path, what: &'static str) -> Result<bool, RestoreError> {
     let mut entries = match fs::read_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         other => other.map_err(io_error(path))?,
     };
-    if entries.next().is_none() {
+    // The root of a new file system has this directory.
+    if entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")) {
         return Ok(true);
     }
     let why = if path.join(RESTORING).exists() {

@@ -121,6 +121,7 @@ fn a_failed_restore_deletes_its_files() {
     std::fs::create_dir(&config.data_dir).unwrap();
     assert!(restore(&config, AT, fails).is_err());
     assert_eq!(std::fs::read_dir(&config.data_dir).unwrap().count(), 0);
+    std::fs::create_dir(config.data_dir.join("lost+found")).unwrap();
     restore(&config, AT, history).unwrap();
     let before = std::fs::read(config.data_dir.join("identity")).unwrap();
     assert!(matches!(restore(&config, AT, history), Err(RestoreError::Occupied { .. })));

@@ -39,7 +39,8 @@ pub(super) async fn run(
 ) -> Result<()> {
     let failed = |error: std::io::Error| Exit::io(format!("{}: {error}", dir.display()));
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
-    if std::fs::read_dir(dir).map_err(failed)?.next().is_some() {
+    let mut entries = std::fs::read_dir(dir).map_err(failed)?;
+    if !entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")) {
         return Err(Exit::bad_args(format!("{} is not empty", dir.display())));
     }
     let listed = super::configure::keyspaces(client, only).await?.into_iter();
