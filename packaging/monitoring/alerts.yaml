@@ -16,6 +16,13 @@ groups:
         annotations:
           summary: "Keyspace {{ $labels.keyspace }} has no quorum. See `quorate status`."
           runbook: runbooks.md#the-quorum-is-lost
+      - alert: QuorateAwaitsRestore
+        expr: max by (kind) (quorate_problems{job="quorate",kind="awaits_restore"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "A new cluster waits for the restore of a lost one, and is not ready. See `quorate status`."
+          runbook: runbooks.md#a-new-cluster-waits-for-a-restore
       - alert: QuorateCorruption
         expr: >-
           max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="corruption"})

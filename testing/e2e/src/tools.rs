@@ -108,6 +108,11 @@ pub fn observer() -> Result<PathBuf> {
     Ok(found.context("the observer is missing: run .ci/install night")?.join("observer"))
 }
 
+/// Returns the directory of the application with Spring Cloud Consul.
+pub fn spring() -> Result<PathBuf> {
+    installed("spring-").pop().context("Spring is missing: run .ci/install night")
+}
+
 /// Returns the API server of Kubernetes.
 pub fn kube_apiserver() -> Result<PathBuf> {
     let found = installed("kubernetes-").pop();

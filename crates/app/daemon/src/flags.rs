@@ -363,6 +363,8 @@ flags! {
             /// Continue as a cluster with only this member, if the majority is lost permanently. This keeps the data
             /// and removes all other members
             force_new_cluster: "force-new-cluster" "ETCD_FORCE_NEW_CLUSTER";
+            /// Set the flag TC in a DNS reply over UDP that lacks some instances, so that resolvers get all of them over TCP
+            dns_truncate: "dns-truncate" "QUORATE_DNS_TRUNCATE";
             /// Serve the API as JSON under /v3/, too [default: true]
             enable_grpc_gateway: "enable-grpc-gateway" "ETCD_ENABLE_GRPC_GATEWAY";
             /// Serve /health, /livez, /readyz, /metrics and /version at the client URLs. With false, only --listen-metrics-urls

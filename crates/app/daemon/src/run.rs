@@ -15,7 +15,7 @@ use super::log::audit::AuditFile;
 use super::log::{self, Repeats};
 use super::signals::Signals;
 use super::traces::Export;
-use super::unattended::{self, Waiting};
+use super::unattended::{self, RestoreWait, Waiting};
 use super::{StartConfig, corrupt_check, systemd};
 use crate::error::{DaemonError, Result};
 
@@ -105,6 +105,8 @@ impl Process<'_> {
         // Bind before the node starts, so that an address that is in use does not leave a new cluster behind.
         let sockets = Sockets::bind(server_config)?;
         let waiting = Waiting::start(config, &sockets)?;
+        let restore_wait = RestoreWait::begin(config)?;
+        let restore_wait = restore_wait.as_ref();
         let before = node_config.has_data().then(|| node_config.clone());
         self.runtime.spawn(self.repeats.clone().report_regularly());
         if node_config.set.is_some() {
@@ -118,11 +120,11 @@ impl Process<'_> {
         let mut server = None;
         let outcome = {
             let mut end = pin!(wait_for_end(&node, &mut self.signals));
-            let ready = wait_until_ready(config, &node, root_hash, waiting, &mut end);
+            let ready = wait_until_ready(config, &node, root_hash, restore_wait, waiting, &mut end);
             self.runtime.block_on(ready).unwrap_or_else(|| {
                 let started = Server::serve(sockets, server_config.clone(), node.handle().clone());
                 server = Some(started?);
-                self.runtime.block_on(serve(config, &node, before, end, &was_member))
+                self.runtime.block_on(serve(config, &node, before, restore_wait, end, &was_member))
             })
         };
         if matches!(outcome, Ok(Outcome::Stopped)) {
@@ -197,6 +199,7 @@ async fn wait_until_ready(
     config: &StartConfig,
     node: &Node,
     root_hash: Option<String>,
+    restore_wait: Option<&RestoreWait>,
     waiting: Waiting,
     end: impl Future<Output = Result<Outcome>>,
 ) -> Option<Result<Outcome>> {
@@ -208,6 +211,9 @@ async fn wait_until_ready(
         }
         if let Some(hash) = &root_hash {
             unattended::enable_authentication(node.handle(), hash, &waiting).await;
+        }
+        if let Some(wait) = restore_wait {
+            wait.prepare(node.handle()).await;
         }
         Ok(())
     };
@@ -244,12 +250,16 @@ async fn serve(
     config: &StartConfig,
     node: &Node,
     before: Option<node::Config>,
+    restore_wait: Option<&RestoreWait>,
     end: impl Future<Output = Result<Outcome>>,
     was_member: &Cell<bool>,
 ) -> Result<Outcome> {
     console::announce(config);
     let handle = node.handle();
     let backups = async {
+        if let Some(wait) = restore_wait {
+            wait.run(handle).await;
+        }
         if let Some(backups) = config.backups.clone() {
             backups.enable(handle.clone()).await;
         }

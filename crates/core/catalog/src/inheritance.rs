@@ -51,6 +51,7 @@ fn options(settings: &KeyspaceSettings) -> Vec<(&'static str, String)> {
         check_networks,
         commit_wait,
         auto_compaction,
+        shared_consul_node,
     } = settings;
     let mode = |mode: SplitMode| mode.as_str_name().to_lowercase().replace('_', "-");
     let printable = |text: &String| text.replace(|c: char| !c.is_ascii_graphic(), "");
@@ -67,6 +68,7 @@ fn options(settings: &KeyspaceSettings) -> Vec<(&'static str, String)> {
         ("check-networks", check_networks.as_ref().map(printable)),
         ("commit-wait", commit_wait.map(|is_on| is_on.to_string())),
         ("auto-compaction", auto_compaction.as_ref().map(printable)),
+        ("shared-consul-node", shared_consul_node.map(|is_on| is_on.to_string())),
     ];
     all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
@@ -111,6 +113,7 @@ impl Inheritance {
             check_networks,
             commit_wait,
             auto_compaction,
+            shared_consul_node,
         } = original;
         Self {
             behaviour: KeyspaceSettings {
@@ -118,6 +121,7 @@ impl Inheritance {
                 range_bytes,
                 commit_wait,
                 auto_compaction,
+                shared_consul_node,
                 ..Default::default()
             },
             privileges: KeyspaceSettings {

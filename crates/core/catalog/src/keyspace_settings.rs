@@ -69,6 +69,7 @@ impl Keyspace {
             publish_dns: Some(self.settings.publish_dns()),
             check_networks: Some(self.settings.check_networks().to_owned()),
             commit_wait: Some(self.settings.commit_wait()),
+            shared_consul_node: Some(self.settings.shared_consul_node()),
             ..self.settings
         }
     }

@@ -7,17 +7,10 @@ use serde::{Deserialize as _, Deserializer, Serializer, de};
 /// Longer durations are invalid, so that sums with them cannot overflow.
 pub const MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// Parses a duration up to [`MAX`].
+/// Parses one of Go's durations, up to [`MAX`].
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
-    // The library panics if a sum comes within a second of 2^64 seconds, which takes a long number.
-    let is_modest = text
-        .split(|one: char| one.is_alphabetic())
-        .all(|number| number.split('.').next().is_some_and(|whole| whole.len() <= 10));
-    if text.len() > 64 || !is_modest {
-        return None;
-    }
-    humantime::parse_duration(text).ok().filter(|duration| *duration <= MAX)
+    keyspace::parse_duration(text).ok().filter(|duration| *duration <= MAX)
 }
 
 /// Writes a duration as Go does.
@@ -73,7 +66,7 @@ mod tests {
 
     #[test]
     fn extreme_texts_are_invalid() {
-        for text in ["", "5", "-1s", "9999999999h", "18446744073709551615s1000ms"] {
+        for text in ["", "5", "-1s", "1M", "9999999999h", "18446744073709551615s1000ms"] {
             assert_eq!(parse(text), None, "{text}");
         }
     }

@@ -81,7 +81,8 @@ pub fn consul_request(data: &[u8]) -> bool {
     let body = Bytes::copy_from_slice(parts.next().unwrap_or_default());
     let (path, query) = target.split_once('?').unwrap_or((&target, ""));
     let limits = Limits::default();
-    let raw = RawRequest { method: &method, path, query, body: &body, caller: "n" };
+    let raw =
+        RawRequest { method: &method, path, query, body: &body, caller: "n", shares_node: false };
     let (request, usage) = bounded::measure(|| wire::parse(raw, &limits));
     // The connection is charged for the path, of which a call keeps a few copies.
     let charged_bytes = 2 * target.len() + wire::parsed_bytes(&body, &limits);
@@ -118,6 +119,9 @@ pub fn consul_request(data: &[u8]) -> bool {
 pub fn consul_request_samples() -> Vec<Vec<u8>> {
     let samples = [
         "GET health/service/s?passing&tag=t&node-meta=a:b&index=7&wait=1m30.5s&max_stale=5s&dc=d&pretty",
+        r#"GET health/service/s?filter=not+(t+in+Service.Tags+or+Node.Meta["a"]==`b`)and+Checks.Status!=passing"#,
+        r#"GET catalog/service/s?filter=ServicePort==80+or+ServiceMeta+is+not+empty+or+Node+not+contains+"n""#,
+        r#"PUT agent/service/register {"Name":"l","Locality":{"Zone":"z"},"Namespace":"default","Check":{"TTL":"1s","OutputMaxSize":1}}"#,
         "GET kv/a%2Fb?keys&separator=/&consistent&token=u:p",
         "PUT kv/k?flags=18446744073709551615&cas=3 value",
         "DELETE kv/k?recurse",

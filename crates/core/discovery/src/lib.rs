@@ -14,6 +14,7 @@
 //! - [`wire`] parses the requests of the HTTP API, and [`query`] writes the answers to reads.
 //! - [`State`] is a copy of the [`records`] in memory. It lacks the values of [`kv`].
 //! - [`kv`], [`sessions`] and [`registry`] are the writes of clients.
+//! - [`listing`] reads directories of keys, and finds one that grows too large.
 //! - [`checker`] decides where and when active checks run.
 //! - [`reconciliation`] does what no client asks for, such as releasing the locks of an expired session.
 //!
@@ -34,6 +35,7 @@ mod json;
 pub mod kv;
 pub mod layout;
 mod limits;
+pub mod listing;
 pub mod ops;
 pub mod query;
 pub mod reconciliation;

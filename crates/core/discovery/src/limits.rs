@@ -34,12 +34,18 @@ limits! {
     value_bytes_max = 512 << 10;
     /// The length of a key.
     key_bytes_max = 2 << 10;
-    /// The keys that a list or a transaction reads.
+    /// The keys in the answer to a list or a transaction.
     listed_keys_max = 200_000;
     /// The operations of a transaction.
     txn_ops_max = 64;
     /// The options in the query string of a request.
     options_max = 32;
+    /// The length of a filter.
+    filter_bytes_max = 4 << 10;
+    /// The comparisons in a filter.
+    filter_terms_max = 32;
+    /// The comparisons in a filter, times the size of the records that it examines.
+    filter_work_bytes_max = 1 << 30;
     /// The length of the name or id of a node, a service, a check or a session.
     name_bytes_max = 512;
     /// The size of an instance or a node with its checks, apart from their outputs.

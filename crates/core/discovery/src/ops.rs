@@ -113,12 +113,17 @@ pub fn revision(response: &pb::TxnResponse) -> i64 {
     response.header.as_ref().map_or(0, |header| header.revision)
 }
 
-/// The keys that each read of a transaction has found.
-pub fn found(response: pb::TxnResponse) -> impl Iterator<Item = Vec<KeyValue>> {
+/// The response to each read of a transaction.
+pub fn ranges(response: pb::TxnResponse) -> impl Iterator<Item = pb::RangeResponse> {
     response.responses.into_iter().filter_map(|one| match one.response {
-        Some(Response::ResponseRange(range)) => Some(range.kvs),
+        Some(Response::ResponseRange(range)) => Some(range),
         _ => None,
     })
+}
+
+/// The keys that each read of a transaction has found.
+pub fn found(response: pb::TxnResponse) -> impl Iterator<Item = Vec<KeyValue>> {
+    ranges(response).map(|range| range.kvs)
 }
 
 /// The lease of a key.

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +20,9 @@ pub type Meta = BTreeMap<String, String>;
 
 /// Consul's check for the agent of a node. Sessions name it by default. There are no agents, so it never fails.
 pub const AGENT_CHECK: &str = "serfHealth";
+
+/// The node of all callers, in a keyspace that does not tell them apart. It has no address, so each of its instances has its own.
+pub const SHARED_NODE: &str = "all-callers";
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -95,6 +99,9 @@ pub struct Node {
     /// Its labels.
     #[serde(skip_serializing_if = "is_default")]
     pub meta: Meta,
+    /// Its region and zone.
+    #[serde(skip_serializing_if = "is_default")]
+    pub locality: Option<Box<Locality>>,
     /// When these fields were written.
     #[serde(skip_serializing_if = "is_default")]
     pub indexes: Indexes,
@@ -110,8 +117,24 @@ impl Node {
     }
 }
 
-pub(crate) fn is_address(name: &str) -> bool {
+fn is_address(name: &str) -> bool {
     name.parse::<IpAddr>().is_ok()
+}
+
+/// Whether a node with this name exists without a registration.
+#[must_use]
+pub fn needs_no_record(node: &str) -> bool {
+    is_address(node) || node == SHARED_NODE
+}
+
+/// Where a node or an instance is. Quorate only stores and returns it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Locality {
+    /// The region.
+    pub region: String,
+    /// The zone in that region.
+    pub zone: String,
 }
 
 /// One instance of a service.
@@ -137,6 +160,9 @@ pub struct Service {
     /// Further addresses.
     #[serde(skip_serializing_if = "is_default")]
     pub tagged_addresses: BTreeMap<String, Endpoint>,
+    /// Its region and zone.
+    #[serde(skip_serializing_if = "is_default")]
+    pub locality: Option<Box<Locality>>,
     /// Its weights in DNS.
     #[serde(skip_serializing_if = "is_default")]
     pub weights: Weights,
@@ -240,6 +266,9 @@ pub struct Check {
     /// The instance is deregistered when the check has been critical for this time. Zero: never.
     #[serde(with = "duration", skip_serializing_if = "is_default")]
     pub deregister_after: Duration,
+    /// The length at which its output is cut off, if that is less than the limit of the node.
+    #[serde(skip_serializing_if = "is_default")]
+    pub output_bytes_max: Option<NonZeroUsize>,
     /// Whether the result shows that the TTL has passed.
     #[serde(skip_serializing_if = "is_default")]
     pub is_expired: bool,
@@ -322,9 +351,12 @@ pub struct Probe {
     /// The body of HTTP.
     #[serde(skip_serializing_if = "is_default")]
     pub body: String,
-    /// Whether gRPC uses TLS.
+    /// Whether a redirect of HTTP is the result, and so a failure.
     #[serde(skip_serializing_if = "is_default")]
-    pub grpc_uses_tls: bool,
+    pub refuses_redirects: bool,
+    /// Whether TCP or gRPC uses TLS.
+    #[serde(skip_serializing_if = "is_default")]
+    pub uses_tls: bool,
     /// Whether TLS accepts any certificate.
     #[serde(skip_serializing_if = "is_default")]
     pub tls_skip_verify: bool,
@@ -334,6 +366,9 @@ pub struct Probe {
     /// The successes in a row after which the check passes. 0 is like 1.
     #[serde(skip_serializing_if = "is_default")]
     pub successes_before_passing: u32,
+    /// The failures in a row after which a passing check warns. 0: never.
+    #[serde(skip_serializing_if = "is_default")]
+    pub failures_before_warning: u32,
     /// The failures in a row after which the check is critical. 0 is like 1.
     #[serde(skip_serializing_if = "is_default")]
     pub failures_before_critical: u32,
@@ -358,17 +393,25 @@ impl Check {
         }
     }
 
-    /// Sets a new result. It cuts off a long output.
-    pub fn set_result(&mut self, status: Status, output: &str, bytes_max: usize) {
-        let mut end = output.len().min(bytes_max);
+    /// The part of an output that this check keeps, which is at most `bytes_max`.
+    #[must_use]
+    pub fn kept_output<'a>(&self, output: &'a str, bytes_max: usize) -> &'a str {
+        let own_max = self.output_bytes_max.map_or(bytes_max, NonZeroUsize::get);
+        let mut end = output.len().min(bytes_max).min(own_max);
         while !output.is_char_boundary(end) {
             end -= 1;
         }
-        if self.status != status || self.output != output[..end] {
+        &output[..end]
+    }
+
+    /// Sets a new result. It cuts off a long output.
+    pub fn set_result(&mut self, status: Status, output: &str, bytes_max: usize) {
+        let output = self.kept_output(output, bytes_max);
+        if self.status != status || self.output != output {
             self.indexes.modify = None;
         }
         self.status = status;
-        output[..end].clone_into(&mut self.output);
+        output.clone_into(&mut self.output);
         self.is_expired = false;
         self.is_suspended = false;
     }

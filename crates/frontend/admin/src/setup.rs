@@ -3,11 +3,14 @@
 //! All nodes may do this at the same time, and any of them may crash. So each step is idempotent.
 
 use api::{Failure, Passwords};
-use catalog::DEFAULT_KEYSPACE;
+use backup::Archive;
+use backup::store::Location;
+use catalog::{Backups, Catalog as _, DEFAULT_KEYSPACE, KeyspacePhase};
 use keyspace::{Code, Error, Permissions, Request};
 use node::Handle;
 use proto::etcdserverpb as pb;
 
+use crate::archives::Store;
 pub use crate::backups::enable_backups;
 
 const ROOT: &str = "root";
@@ -65,4 +68,34 @@ pub async fn enable_authentication(catalog: &Handle, root_hash: &str) -> Result<
     } else {
         Err(Failure::new(Code::Unavailable, "this node is catching up"))
     }
+}
+
+/// Whether an administrator or a client has begun to use the cluster: it has a target for backups, or its `default` was written or
+/// replaced. A restore of all keyspaces replaces `default` last. This needs no quorum.
+///
+/// # Errors
+/// If the catalog cannot be read.
+pub async fn is_in_use(catalog: &Handle) -> Result<bool, Failure> {
+    let view = catalog.view();
+    if Backups::of(&view)?.settings.target.is_some() {
+        return Ok(true);
+    }
+    let Some(default) = view.keyspace_named(DEFAULT_KEYSPACE)? else { return Ok(false) };
+    if default.phase() != KeyspacePhase::Ready {
+        return Ok(false);
+    }
+    if default.origin != 0 || default.follow_job != 0 {
+        return Ok(true);
+    }
+    let replica = catalog.keyspace(DEFAULT_KEYSPACE).await;
+    Ok(replica.is_ok_and(|replica| replica.view().revision().0 > 1))
+}
+
+/// The number of clusters that have backups at a location.
+///
+/// # Errors
+/// If the store or its files cannot be read.
+pub async fn count_archives(catalog: &Handle, location: Location) -> Result<usize, Failure> {
+    let store = Store::open(catalog.stores(), location).await?;
+    Ok(store.run(async |io| Archive::all(&io).await).await?.len())
 }

@@ -111,3 +111,6 @@ pub use service::auth::hash as hash_password;
 pub use service::times::commit_wait_of;
 pub use status::{RaftStatus, ReplicaStatus};
 pub use version::{API_VERSION, CLUSTER_VERSION, COMMIT, VERSION, version};
+
+/// What clients and probes learn while a node [awaits a restore](node::Handle::awaits_restore). Only the status names the store.
+pub const AWAITS_RESTORE: &str = "this new cluster waits for `quorate backup restore --all`: `quorate status` has the whole command";

@@ -2,6 +2,9 @@
 //!
 //! A change wakes all readers of its topic. The first one encodes the new answer, and the others send the same bytes. Each still asks
 //! the keyspace for its permission, because a query may have waited for minutes.
+//!
+//! An empty list of entries has the index of *all* entries, as in Consul. Spring blocks on its prefixes one after the other, and most of
+//! them are empty. It only gets to a changed prefix because that change also ends its wait on the empty ones.
 
 use std::cell::RefCell;
 use std::hash::{BuildHasher as _, RandomState};
@@ -14,7 +17,7 @@ use bytes::Bytes;
 use catalog::KeyspaceId;
 use discovery::query::{Query, QueryKind};
 use discovery::wire::ReadOptions;
-use discovery::{Consistency, Error, Host as _, authorize};
+use discovery::{Consistency, Error, ErrorKind, Host as _, Topic, authorize};
 use prometheus_client::metrics::gauge::Gauge;
 use quick_cache::unsync::Cache;
 use tokio::time::Instant;
@@ -39,6 +42,9 @@ const JITTER_FRACTION: u32 = 16;
 
 /// The pause of a stale read whose replica is behind the mirror.
 const BEHIND_DELAY: Duration = Duration::from_millis(50);
+
+/// A write wakes the readers of empty lists after this time for each of them. So together they cost at most 1,000 answers per second.
+const DELAY_PER_EMPTY_LIST: Duration = Duration::from_millis(1);
 
 /// The result of a read.
 #[derive(Clone)]
@@ -74,10 +80,12 @@ pub(crate) struct Answers(RefCell<Cache<CacheKey, Rc<SharedAnswer>, AnswerBytes>
 struct Waiter {
     datacenter: Rc<Datacenter>,
     gauge: Gauge,
+    /// 1 if it waits on an empty list, and otherwise 0.
+    on_nothing: u32,
 }
 
 impl Waiter {
-    fn new(caller: &Caller<'_>) -> Result<Self, Error> {
+    fn new(caller: &Caller<'_>, is_on_nothing: bool) -> Result<Self, Error> {
         let datacenter = caller.datacenter()?;
         let max = caller.limits().blocking_queries_max;
         if datacenter.waiters.get() >= max {
@@ -88,18 +96,29 @@ impl Waiter {
             )
             .exhausted());
         }
+        let on_nothing = u32::from(is_on_nothing);
         datacenter.waiters.update(|count| count + 1);
+        datacenter.waiters_on_nothing.update(|count| count + on_nothing);
         caller.consul.metrics.blocking_queries.inc();
         Ok(Self {
             datacenter: Rc::clone(datacenter),
             gauge: caller.consul.metrics.blocking_queries.clone(),
+            on_nothing,
         })
+    }
+
+    /// Waits until any entry has changed after `known`, and for the turn of this waiter.
+    async fn any_write(&self, entries: Option<&Subscription>, known: i64) {
+        let Some(entries) = entries else { return std::future::pending().await };
+        entries.change_after(known).await;
+        tokio::time::sleep(DELAY_PER_EMPTY_LIST * self.datacenter.waiters_on_nothing.get()).await;
     }
 }
 
 impl Drop for Waiter {
     fn drop(&mut self) {
         self.datacenter.waiters.update(|count| count - 1);
+        self.datacenter.waiters_on_nothing.update(|count| count - self.on_nothing);
         self.gauge.dec();
     }
 }
@@ -126,26 +145,35 @@ impl Answers {
             if matches!(query.kind, QueryKind::Entry | QueryKind::RawValue) {
                 return Box::pin(new_answer(caller, client, query)).await;
             }
-            return reserve(caller, client, &self.current(caller, client, query).await?).await;
+            let shared = self.current(caller, client, query).await?;
+            let index = shown_index(caller, query, &shared);
+            return Ok(Answer { index, ..reserve(caller, client, &shared).await? });
         };
         let jitter = u32::from(RandomState::new().hash_one(()).to_le_bytes()[0]);
         let deadline =
             Instant::now() + options.wait + options.wait / JITTER_FRACTION * jitter / 256;
+        let mut has_its_turn = false;
         loop {
             let shared = self.current(caller, client, query).await?;
             let Answer { index, revision, .. } = shared.answer;
-            if index > known || Instant::now() >= deadline || *caller.consul.drain.borrow() {
-                let mut answer = reserve(caller, client, &shared).await?;
+            let shown = shown_index(caller, query, &shared);
+            let is_due = index > known || (has_its_turn && shown > known);
+            if is_due || Instant::now() >= deadline || *caller.consul.drain.borrow() {
+                let mut answer = Answer { index: shown, ..reserve(caller, client, &shared).await? };
                 // A node that has started later may have given the client a higher index for this result. It must not go back.
                 if known <= caller.state().revision()
                     && !shared.subscription.has_changed_after(revision)
                 {
-                    answer.index = index.max(known);
+                    answer.index = shown.max(known);
                 }
                 return Ok(answer);
             }
             // The query holds neither the body nor the mirror while it waits, because both may be replaced.
-            let waiter = Waiter::new(caller)?;
+            let entries = match is_empty_list(query, &shared.answer) {
+                true => Some(caller.mirror().await?.subscribe(Topic::Entries)),
+                false => None,
+            };
+            let waiter = Waiter::new(caller, entries.is_some())?;
             let subscription = Rc::clone(&shared.subscription);
             drop(shared);
             caller.forget_mirror();
@@ -155,10 +183,12 @@ impl Answers {
             }
             tokio::select! {
                 () = subscription.change_after(revision) => {}
+                () = waiter.any_write(entries.as_deref(), known) => has_its_turn = true,
                 () = tokio::time::sleep_until(deadline) => {}
                 () = caller.consul.draining() => {}
                 // A node that is cut off sees no change. The next read fails, so that the client does not go on believing in its lock.
                 () = waiter.datacenter.unconfirmed.notified(), if is_linearizable => {}
+                error = waiter.datacenter.quorum.lost(), if is_linearizable => return Err(error),
             }
         }
     }
@@ -197,22 +227,61 @@ impl Answers {
     }
 }
 
+fn is_empty_list(query: &Query, answer: &Answer) -> bool {
+    answer.body.is_none() && matches!(query.kind, QueryKind::Entries | QueryKind::Keys(_))
+}
+
+/// The index that the client gets.
+fn shown_index(caller: &Caller<'_>, query: &Query, shared: &SharedAnswer) -> i64 {
+    let Answer { index, revision, .. } = shared.answer;
+    if !is_empty_list(query, &shared.answer) {
+        return index;
+    }
+    let of_all = caller.state().index(&Topic::Entries);
+    // The index must not cover a change of this list that the answer lacks, or the next query would miss it.
+    let is_current = !shared.subscription.has_changed_after(revision);
+    index.max(if is_current { of_all } else { of_all.min(revision) })
+}
+
 async fn new_answer(caller: &Caller<'_>, client: &Client, query: &Query) -> Result<Answer, Error> {
     let _turn = match query.kind {
-        QueryKind::Entries => Some(caller.datacenter()?.large_reads.acquire().await),
+        QueryKind::Entries | QueryKind::Keys(_) => {
+            Some(caller.datacenter()?.large_reads.acquire().await)
+        }
         _ => None,
     };
+    let built = build_answer(caller, client, query).await;
+    let is_large = match &built {
+        Ok((_, is_large)) => *is_large,
+        Err(error) if error.kind == ErrorKind::TooLarge => true,
+        Err(_) => return built.map(|(answer, _)| answer),
+    };
+    // The read of one entry does not open its keyspace.
+    if let Some(datacenter) = caller.consul.datacenters.get(caller.keyspace) {
+        datacenter.record_answer(query, is_large);
+    }
+    built.map(|(answer, _)| answer)
+}
+
+/// Also returns whether the answer has used more than half of a limit.
+async fn build_answer(
+    caller: &Caller<'_>,
+    client: &Client,
+    query: &Query,
+) -> Result<(Answer, bool), Error> {
     let selection = query.read(caller, caller.consistency).await?;
     let mut answer = Answer { index: selection.index, revision: selection.revision, body: None };
-    if !selection.is_missing() {
-        let datacenter = caller.keyspace.to_owned();
-        let work_bytes = selection.work_bytes();
-        answer.body = Some(
-            encode(caller, client, work_bytes, move |out| selection.write(&datacenter, out))
-                .await?,
-        );
+    if selection.is_missing() {
+        return Ok((answer, false));
     }
-    Ok(answer)
+    let is_crowded = selection.is_crowded(caller.limits());
+    let datacenter = caller.keyspace.to_owned();
+    let work_bytes = selection.work_bytes();
+    let body =
+        encode(caller, client, work_bytes, move |out| selection.write(&datacenter, out)).await?;
+    let is_large = is_crowded || body.len() > caller.limits().answer_bytes_max / 2;
+    answer.body = Some(body);
+    Ok((answer, is_large))
 }
 
 async fn reserve(

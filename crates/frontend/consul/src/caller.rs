@@ -48,7 +48,7 @@ pub(crate) fn error_of(failure: &Failure) -> Error {
         _ if is_any(&[NoLeader]) => ErrorKind::Unavailable.because("No cluster leader"),
         Code::NotFound if !is_any(&[LeaseNotFound]) => no_path(message),
         _ if failure.is_fenced() => ErrorKind::Fenced.because(format!("Permission denied: this API has no fencing tokens, so write through that of etcd ({message})")),
-Code::PermissionDenied => {
+        Code::PermissionDenied => {
             ErrorKind::Denied.because(format!("Permission denied: {message}"))
         }
         Code::ResourceExhausted if failure.is_without_effect => {
@@ -84,6 +84,8 @@ pub(crate) struct Caller<'a> {
     pub(crate) keyspace: &'a str,
     dispatcher: Dispatcher,
     secret: Option<&'a str>,
+    /// The tasks of the node wait for a quorum, but a client should try another node.
+    is_client: bool,
     /// A stale caller hardly waits for its mirror.
     pub(crate) consistency: Consistency,
     datacenter: OnceCell<Rc<Datacenter>>,
@@ -101,6 +103,7 @@ impl<'a> Caller<'a> {
     ) -> Self {
         Self {
             secret,
+            is_client: true,
             ..Self::new(consul, keyspace, Dispatcher::new(&consul.api, client, Some(keyspace)))
         }
     }
@@ -118,6 +121,7 @@ impl<'a> Caller<'a> {
             keyspace,
             dispatcher,
             secret: None,
+            is_client: false,
             consistency: Consistency::Linearizable,
             datacenter: OnceCell::new(),
             mirror: OnceCell::new(),
@@ -148,8 +152,29 @@ impl<'a> Caller<'a> {
         self.mirror.take();
     }
 
-    /// Makes a call with the token of the caller, and once more if that has expired.
+    /// Makes a call. That of a client fails at once if it needs a quorum that this node has lost.
     async fn call<T>(
+        &self,
+        timeout: Option<Duration>,
+        call: impl AsyncFn(Dispatcher) -> Result<T, Failure>,
+    ) -> Result<T, Error> {
+        let lost = async {
+            match self.consul.datacenters.get(self.keyspace) {
+                Some(open) if self.is_client && self.consistency == Consistency::Linearizable => {
+                    open.quorum.lost().await
+                }
+                _ => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            error = lost => Err(error),
+            result = self.call_as_user(timeout, call) => result,
+        }
+    }
+
+    /// Makes a call with the token of the caller, and once more if that has expired.
+    async fn call_as_user<T>(
         &self,
         timeout: Option<Duration>,
         call: impl AsyncFn(Dispatcher) -> Result<T, Failure>,

@@ -41,8 +41,8 @@ pub const RESPONSE_HEADERS: [&str; 4] = [
     "x-consul-effective-consistency",
 ];
 
-/// The version of Consul whose behaviour this frontend has. Clients choose their calls by it.
-const CONSUL_VERSION: &str = "1.7.3";
+/// Clients choose their calls by this version of Consul. The frontend behaves like 1.7.3, but Nomad places no service on a node with that.
+const CONSUL_VERSION: &str = "1.8.0";
 
 /// Larger bodies are parsed in the pool, and only after the login of their sender.
 const PARSE_HERE_BYTES_MAX: usize = 16 << 10;
@@ -110,12 +110,14 @@ impl Consul {
     ) -> Result<Response<Bytes>, Error> {
         let body = body.ok_or_else(|| wire::too_large(self.config.limits.value_bytes_max))?;
         if json_in(head, &body).len() > PARSE_HERE_BYTES_MAX {
-            let (sender, _charge) = self.parse(client, head, &body, wire::parse_sender).await?;
+            let (sender, _charge) =
+                self.parse(client, head, &body, false, wire::parse_sender).await?;
             let (keyspace, secret) = self.identify(client, head, sender)?;
             Box::pin(Caller::of_client(self, &keyspace, client, secret.as_deref()).authenticate())
                 .await?;
         }
-        let (request, _charge) = self.parse(client, head, &body, wire::parse).await?;
+        let shares_node = self.shares_node(client, head);
+        let (request, _charge) = self.parse(client, head, &body, shares_node, wire::parse).await?;
         drop(body);
         let (keyspace, secret) = self.identify(client, head, request.sender)?;
         let mut caller = Caller::of_client(self, &keyspace, client, secret.as_deref());
@@ -185,12 +187,24 @@ impl Consul {
         Ok((keyspace, sender.token.or_else(|| secret_in(head))))
     }
 
+    /// Whether the request acts for a node, in a keyspace whose callers are all one node. If it is invalid, its parser reports that.
+    fn shares_node(&self, client: &Client, head: &Parts) -> bool {
+        let query = head.uri.query().unwrap_or_default();
+        let setting = || {
+            let sender = wire::sender_in(query, &self.config.limits).ok()?;
+            let (keyspace, _) = self.identify(client, head, sender).ok()?;
+            keyspace_named(self, &keyspace).ok()?.settings.shared_consul_node
+        };
+        wire::acts_for_node(head.uri.path()) && setting() == Some(true)
+    }
+
     /// Runs a parser, and charges the client for its result.
     async fn parse<T: Send + 'static>(
         &self,
         client: &Client,
         head: &Parts,
         body: &Bytes,
+        shares_node: bool,
         parser: fn(RawRequest<'_>, &Limits) -> Result<T, Error>,
     ) -> Result<(T, Charge), Error> {
         let caller = match client.peer {
@@ -211,6 +225,7 @@ impl Consul {
                 query: uri.query().unwrap_or_default(),
                 body: &body,
                 caller: &caller.to_string(),
+                shares_node,
             };
             let expanded =
                 account.expand(wire::parsed_bytes(&json, &limits), || parser(raw, &limits));

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use api::Dispatcher;
 use catalog::{Keyspace, KeyspaceId, KeyspaceSettings, Owner};
+use discovery::listing::Census;
 use discovery::ops::Span;
+use discovery::query::Query;
 use discovery::reconciliation::Reconciliation;
 use discovery::{Consistency, Error, ErrorKind, Host as _, layout};
 use node::retry::{self, Backoff};
@@ -22,6 +24,7 @@ use crate::caller::{Caller, PATIENCE, error_of, no_path};
 use crate::datacenters::keyspace_named;
 use crate::mirror::Mirror;
 use crate::pace::Pace;
+use crate::quorum::Quorum;
 
 /// A first mirror begins this many revisions in the past, if it can replay them in time. It then knows the recent deletions, and
 /// so gives the same indexes as the other nodes.
@@ -43,6 +46,11 @@ const PROBLEM_AGE_MIN: Duration = Duration::from_secs(3);
 
 /// The size of a read is unknown before, and its values stay in memory while they are encoded. So only this many run at once.
 const LARGE_READS_MAX: usize = 2;
+
+/// An answer near a limit is a problem for this time, unless the same query gets a smaller one.
+const LARGE_ANSWER_MEMORY: Duration = Duration::from_secs(3600);
+
+const RAISE_LIST_LIMITS: &str = "delete what is not needed, or raise --limit consul.listed_keys_max and consul.answer_bytes_max on all nodes";
 
 struct Report {
     since: Instant,
@@ -66,8 +74,12 @@ pub(crate) struct Datacenter {
     reports: RefCell<BTreeMap<&'static str, Report>>,
     /// Notified when the mirror has failed to confirm that it is current.
     pub(crate) unconfirmed: Notify,
-    /// The number of blocking queries.
+    pub(crate) quorum: Quorum,
+    /// The number of blocking queries, and of those among them that wait on an empty list.
     pub(crate) waiters: Cell<usize>,
+    pub(crate) waiters_on_nothing: Cell<u32>,
+    /// The last query whose answer was near a limit, and when.
+    large_answer: RefCell<Option<(Query, Instant)>>,
     /// The lease with which this node runs the checks. It outlives the mirror, which ends when the node drains.
     pub(crate) checker_lease: Cell<Option<i64>>,
     /// For reads of many values, until their answers are encoded.
@@ -91,7 +103,10 @@ impl Datacenter {
             replaced: Notify::new(),
             reports: RefCell::default(),
             unconfirmed: Notify::new(),
+            quorum: Quorum::default(),
             waiters: Cell::new(0),
+            waiters_on_nothing: Cell::new(0),
+            large_answer: RefCell::default(),
             checker_lease: Cell::new(None),
             large_reads: Semaphore::new(LARGE_READS_MAX),
             pace: Pace::default(),
@@ -190,7 +205,13 @@ impl Datacenter {
             ));
             return std::future::pending().await;
         }
-        consul.node().watchdog().run_for(Owner::Mirror(self.id.0), self.run_mirrors(&consul)).await;
+        let read = async || {
+            revision(&Dispatcher::of_node(&consul.api, &self.name), Consistency::Linearizable).await
+        };
+        tokio::select! {
+            () = consul.node().watchdog().run_for(Owner::Mirror(self.id.0), self.run_mirrors(&consul)) => {}
+            never = self.quorum.follow(consul.node().election_timeout(), read) => match never {},
+        }
     }
 
     async fn run_mirrors(&self, consul: &Rc<Consul>) {
@@ -238,6 +259,7 @@ impl Datacenter {
             tokio::select! {
                 never = self.run_reconciliation(consul, &mirror) => Ok(never),
                 never = self.confirm(consul, &mirror) => Ok(never),
+                never = self.run_census(consul, &mirror) => Ok(never),
                 never = self.serve(consul, &mirror) => Ok(never),
             }
         };
@@ -287,6 +309,48 @@ impl Datacenter {
         }
     }
 
+    async fn run_census(&self, consul: &Rc<Consul>, mirror: &Rc<Mirror>) -> Infallible {
+        let mut census = Census::default();
+        loop {
+            let Some(time) = census.next_time(&mirror.state()) else {
+                mirror.changed().await;
+                continue;
+            };
+            tokio::time::sleep(time.saturating_sub(consul.node().now())).await;
+            let _it_remains_due = census.run(&Caller::of_node(consul, &self.name, mirror)).await;
+            let problem = census.crowded(&mirror.state()).map(|directory| {
+                let text = format!(
+                    "the directory {}kv/{} has {} names, which is more than half of what a client of Consul can list",
+                    layout::ROOT,
+                    shown(directory.prefix.as_bytes()),
+                    directory.names
+                );
+                (text, RAISE_LIST_LIMITS.to_owned())
+            });
+            self.report("directory", problem);
+        }
+    }
+
+    /// Records whether a new answer has used more than half of a limit. Clients repeat their queries, so the status warns before they fail.
+    pub(crate) fn record_answer(&self, query: &Query, is_large: bool) {
+        let mut last = self.large_answer.borrow_mut();
+        if is_large {
+            *last = Some((query.clone(), Instant::now()));
+        } else {
+            last.take_if(|(large, _)| large == query);
+        }
+    }
+
+    fn large_answer_problem(&self) -> Option<(String, String)> {
+        let last = self.large_answer.borrow();
+        let (query, _) = last.as_ref().filter(|(_, time)| time.elapsed() < LARGE_ANSWER_MEMORY)?;
+        let keys = shown(&query.spans().pop()?.key);
+        let text = format!(
+            "a client of Consul reads {keys} in one answer, which needs more than half of a limit"
+        );
+        Some((text, RAISE_LIST_LIMITS.to_owned()))
+    }
+
     async fn confirm(&self, consul: &Consul, mirror: &Mirror) -> Infallible {
         loop {
             let asked = Instant::now();
@@ -299,6 +363,7 @@ impl Datacenter {
                 self.unconfirmed.notify_waiters();
             }
             self.report("invalid", invalid_keys(mirror));
+            self.report("answer", self.large_answer_problem());
             tokio::time::sleep(CONFIRM_INTERVAL).await;
         }
     }
@@ -311,10 +376,15 @@ async fn revision(keyspace: &Dispatcher, consistency: Consistency) -> Result<i64
     Ok(response.header.map_or(0, |header| header.revision))
 }
 
+/// The start of a key, for a problem.
+fn shown(key: &[u8]) -> String {
+    key[..key.len().min(200)].escape_ascii().to_string()
+}
+
 fn invalid_keys(mirror: &Mirror) -> Option<(String, String)> {
     let state = mirror.state();
     let (key, reason) = state.invalid().first_key_value()?;
-    let key = key[..key.len().min(200)].escape_ascii();
+    let key = shown(key);
     let text =
         format!("invalid records are ignored ({}), such as {key}: {reason}", state.invalid().len());
     Some((text, "correct or delete these keys, which were written through etcd's API".to_owned()))

@@ -17,7 +17,7 @@
 //! - `dns` answers from the mirrors of published keyspaces, without a login.
 //! - `answers` serves reads, and encodes each answer once for all its readers. `subscriptions` wakes the blocking ones.
 //! - `checks` sends the requests of active health checks.
-//! - `pace` shares the thread between keyspaces.
+//! - `pace` shares the thread between keyspaces. `quorum` lets calls fail at once on a node that is cut off.
 //!
 //! # Architecture invariants
 //!
@@ -34,6 +34,7 @@ mod dns;
 mod metrics;
 mod mirror;
 mod pace;
+mod quorum;
 mod subscriptions;
 mod tokens;
 
@@ -62,6 +63,8 @@ pub struct ConsulConfig {
     pub listen_urls: Vec<Url>,
     /// The addresses for DNS, over UDP and TCP.
     pub listen_dns: Vec<SocketAddr>,
+    /// Whether a reply over UDP has the flag TC if it lacks records. Resolvers then ask again over TCP.
+    pub truncates_dns: bool,
     /// The keyspace of requests and names that select none.
     pub keyspace: String,
     /// The limits.
@@ -73,6 +76,7 @@ impl Default for ConsulConfig {
         Self {
             listen_urls: Vec::new(),
             listen_dns: Vec::new(),
+            truncates_dns: false,
             keyspace: catalog::DEFAULT_KEYSPACE.to_owned(),
             limits: Limits::default(),
         }

@@ -71,7 +71,10 @@ impl Mirror {
     }
 
     pub(crate) fn subscribe(&self, topic: Topic) -> Rc<Subscription> {
-        self.subscriptions.subscribe(topic, self.revision())
+        // Unlike for a key, the state knows the last change of all entries. A later revision would wake their readers without a write.
+        let unchanged_since =
+            if topic == Topic::Entries { self.state().index(&topic) } else { self.revision() };
+        self.subscriptions.subscribe(topic, unchanged_since)
     }
 
     /// Ends the mirror, or tells its readers again that they should look for a new one.

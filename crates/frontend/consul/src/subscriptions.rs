@@ -23,7 +23,7 @@ pub(crate) struct Subscription {
 }
 
 impl Subscriptions {
-    /// Returns the subscription to a topic, and creates it if necessary. `revision` is the current revision of the mirror.
+    /// Returns the subscription to a topic, and creates it if necessary. The topic has not changed after `revision`.
     pub(crate) fn subscribe(&self, topic: Topic, revision: i64) -> Rc<Subscription> {
         let mut all = self.0.borrow_mut();
         if let Some(existing) = all.get(&topic).and_then(Weak::upgrade) {

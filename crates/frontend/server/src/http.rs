@@ -104,6 +104,7 @@ impl Check {
                 false => Ok(()),
             },
             Check::CaughtUp => match keyspace.node.status() {
+                _ if keyspace.node.awaits_restore() => Err(api::AWAITS_RESTORE.to_owned()),
                 status if status.is_catching_up => Err("replicas are catching up".to_owned()),
                 _ if keyspace.node.awaits_replicas() => {
                     Err("this new node awaits its replicas".to_owned())
@@ -164,7 +165,11 @@ fn is_default_split(frontend: &Frontend) -> bool {
 /// The state shows an alarm or an election only after about a second. A single-range `default` must behave exactly like etcd, so the direct
 /// checks of `/health` decide on those. The direct checks would not notice a problem of a data range.
 fn refusal(frontend: &Frontend, name: &str, query: &Query<'_>) -> Option<String> {
-    let problems = frontend.api.keyspaces.catalog().node.problems();
+    let node = &frontend.api.keyspaces.catalog().node;
+    if name == catalog::DEFAULT_KEYSPACE && node.awaits_restore() {
+        return Some(api::AWAITS_RESTORE.to_owned());
+    }
+    let problems = node.problems();
     let counts_space = query.all("exclude").all(|excluded| excluded != "NOSPACE");
     let counts_quorum = query.all("serializable").next() != Some("true");
     let mut own = problems.iter().filter(|problem| problem.keyspaces.contains(name));

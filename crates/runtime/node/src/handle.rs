@@ -88,6 +88,8 @@ pub(crate) struct NodeResources {
     pub(crate) is_upgraded: std::sync::atomic::AtomicBool,
     /// See [`Handle::awaits_replicas`].
     pub(crate) awaits_replicas: std::sync::atomic::AtomicBool,
+    /// See [`Handle::awaits_restore`].
+    pub(crate) awaits_restore: std::sync::atomic::AtomicBool,
 }
 
 /// Access to a running member, and to one of its keyspaces. It is cheap to clone and works on any thread and any runtime.

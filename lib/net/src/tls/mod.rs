@@ -244,7 +244,7 @@ impl Anonymous {
         Ok(Self(config))
     }
 
-    /// Performs the handshake with the server `name`, and offers one `protocol`, such as `h2`.
+    /// Performs the handshake with the server `name`, and offers one `protocol`, such as `h2`, unless that is empty.
     ///
     /// # Errors
     /// If the server does not speak TLS, or if its certificate is not accepted.
@@ -252,7 +252,9 @@ impl Anonymous {
         let name = ServerName::try_from(name.to_owned())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let mut config = self.0.clone();
-        config.alpn_protocols = vec![protocol.into()];
+        if !protocol.is_empty() {
+            config.alpn_protocols = vec![protocol.into()];
+        }
         let stream = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, socket);
         Ok(Either::Right(Box::new(explained(stream).await?.into())))
     }

@@ -557,6 +557,9 @@ pub struct KeyspaceSettings {
     /// ("off"). With "default", the keyspace follows KeyspaceDefaults.
     #[prost(string, optional, tag = "10")]
     pub auto_compaction: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether all clients of Consul act for one node, "all-callers". Otherwise each IP address is a node.
+    #[prost(bool, optional, tag = "11")]
+    pub shared_consul_node: ::core::option::Option<bool>,
 }
 /// Replaces a data range that has lost all its replicas by an empty one. The keyspace then bumps its revision, and compacts there.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,6 +1,34 @@
+{{/* A parent chart may have this one twice, with two aliases. Each is then the name of the chart. */}}
+{{- define "quorate.chartName" -}}
+{{ .Values.nameOverride | default .Chart.Name | lower | trunc 52 | trimSuffix "-" }}
+{{- end }}
+
 {{/* The name of the StatefulSet. Kubernetes appends 11 characters to it in a label, which can have 63. */}}
 {{- define "quorate.name" -}}
-{{ ternary .Release.Name (printf "%s-quorate" .Release.Name) (contains "quorate" .Release.Name) | trunc 52 | trimSuffix "-" }}
+{{- $chart := include "quorate.chartName" . }}
+{{- $usual := ternary .Release.Name (printf "%s-%s" .Release.Name $chart) (contains $chart .Release.Name) -}}
+{{ tpl .Values.fullnameOverride . | default $usual | trunc 52 | trimSuffix "-" }}
+{{- end }}
+
+{{/* The URL for clients. A parent chart gets it with: include "quorate.endpoint" .Subcharts.quorate */}}
+{{- define "quorate.endpoint" -}}
+{{ include "quorate.scheme" . }}://{{ include "quorate.name" . }}.{{ .Release.Namespace }}.svc:2379
+{{- end }}
+
+{{- define "quorate.image" -}}
+{{- $image := .Values.image }}
+{{- with (.Values.global).imageRegistry | default $image.registry }}{{ . }}/{{ end }}
+{{- $image.repository }}
+{{- with $image.digest }}@{{ . }}{{ else }}:{{ $image.tag | default $.Chart.AppVersion }}{{ end }}
+{{- end }}
+
+{{/* A list in JSON. Each item of the values is a name, or an object with a name. */}}
+{{- define "quorate.pullSecrets" -}}
+{{- $all := list }}
+{{- range concat ((.Values.global).imagePullSecrets | default list) .Values.image.pullSecrets }}
+{{- $all = append $all (ternary (dict "name" .) . (kindIs "string" .)) }}
+{{- end }}
+{{- toJson (uniq $all) }}
 {{- end }}
 
 {{/* The DNS name of the headless Service. Each pod has a name below it. */}}
@@ -13,25 +41,33 @@
 {{- end }}
 
 {{- define "quorate.rootSecret" -}}
-{{ .Values.auth.existingSecret | default (printf "%s-root" (include "quorate.name" .)) }}
+{{ tpl .Values.auth.existingSecret . | default (printf "%s-root" (include "quorate.name" .)) }}
 {{- end }}
 
 {{- define "quorate.serverSecret" -}}
-{{ .Values.tls.serverSecret | default (printf "%s-server-tls" (include "quorate.name" .)) }}
+{{ tpl .Values.tls.serverSecret . | default (printf "%s-server-tls" (include "quorate.name" .)) }}
 {{- end }}
 
 {{- define "quorate.selector" -}}
-app.kubernetes.io/name: quorate
+app.kubernetes.io/name: {{ include "quorate.chartName" . | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
-{{/* The metadata of each object after its name. It ends with the labels, so that an object can add more. */}}
+{{/* The labels of an object in JSON. Those of the selector win over its own `labels`, and these over the common ones. */}}
+{{- define "quorate.labels" -}}
+{{- $selector := fromYaml (include "quorate.selector" .top) }}
+{{- toJson (merge $selector (.labels | default dict) .top.Values.commonLabels) }}
+{{- end }}
+
+{{/* The metadata of an object after its name. */}}
+{{- define "quorate.metadataWith" -}}
+{{- $usual := dict "app.kubernetes.io/version" .top.Chart.AppVersion "app.kubernetes.io/managed-by" .top.Release.Service -}}
+namespace: {{ .top.Release.Namespace | quote }}
+labels: {{ include "quorate.labels" (dict "top" .top "labels" (merge $usual .labels)) }}
+{{- end }}
+
 {{- define "quorate.metadata" -}}
-namespace: {{ .Release.Namespace | quote }}
-labels:
-  {{- include "quorate.selector" . | nindent 2 }}
-  app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-  app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{ include "quorate.metadataWith" (dict "top" . "labels" dict) }}
 {{- end }}
 
 {{/* A Secret that gets `data` only if it does not exist. Like the volumes, it outlives the release. */}}

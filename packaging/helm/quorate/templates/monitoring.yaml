@@ -5,17 +5,17 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name }}
-  {{- include "quorate.metadata" . | nindent 2 }}
-    {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "quorate.metadataWith" (dict "top" . "labels" .Values.monitoring.labels) | nindent 2 }}
 spec:
-  # The alerts expect the jobs `quorate` and `quorate-keyspaces`.
-  jobLabel: app.kubernetes.io/name
   selector:
     matchLabels:
       {{- include "quorate.selector" . | nindent 6 }}
       app.kubernetes.io/component: peers
+  # The alerts expect the jobs `quorate` and `quorate-keyspaces`.
   endpoints:
     - port: metrics
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: quorate}
     - port: metrics
       path: /metrics/keyspaces
       relabelings:
@@ -41,8 +41,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $name }}
-  {{- include "quorate.metadata" . | nindent 2 }}
-    {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "quorate.metadataWith" (dict "top" . "labels" .Values.monitoring.labels) | nindent 2 }}
 spec:
   {{- toYaml $rules | nindent 2 }}
 {{- end }}

@@ -3,19 +3,19 @@
 {{- $scheme := include "quorate.scheme" . }}
 
 {{- /* The Secret for each directory below /etc/quorate. */}}
-{{- $secrets := dict "cluster" (.Values.cluster.existingSecret | default (printf "%s-cluster" $name)) }}
+{{- $secrets := dict "cluster" (tpl .Values.cluster.existingSecret . | default (printf "%s-cluster" $name)) }}
 {{- if .Values.auth.enabled }}
 {{- $_ := set $secrets "root" (include "quorate.rootSecret" .) }}
 {{- end }}
 {{- if .Values.tls.enabled }}
 {{- $_ := set $secrets "server-tls" (include "quorate.serverSecret" .) }}
-{{- $_ := set $secrets "peer-tls" (.Values.tls.peerSecret | default (printf "%s-peer-tls" $name)) }}
+{{- $_ := set $secrets "peer-tls" (tpl .Values.tls.peerSecret . | default (printf "%s-peer-tls" $name)) }}
 {{- end }}
 {{- with .Values.backup.credentialsSecret }}
-{{- $_ := set $secrets "backup-store" . }}
+{{- $_ := set $secrets "backup-store" (tpl . $) }}
 {{- end }}
 {{- with .Values.backup.encryptionKeySecret }}
-{{- $_ := set $secrets "backup-key" . }}
+{{- $_ := set $secrets "backup-key" (tpl . $) }}
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -34,9 +34,7 @@ spec:
       {{- include "quorate.selector" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "quorate.selector" . | nindent 8 }}
-        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+      labels: {{ include "quorate.labels" (dict "top" . "labels" .Values.podLabels) }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       serviceAccountName: {{ $name }}
@@ -44,7 +42,7 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ add .Values.stopDelaySeconds 30 }}
       securityContext: {{ toJson .Values.podSecurityContext }}
-      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      imagePullSecrets: {{ include "quorate.pullSecrets" . }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
       priorityClassName: {{ .Values.priorityClassName | quote }}
@@ -55,25 +53,22 @@ spec:
           labelSelector:
             matchLabels:
               {{- include "quorate.selector" . | nindent 14 }}
-      {{- if .Values.spread.onePodPerMachine }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  {{- include "quorate.selector" . | nindent 18 }}
+      {{- $affinity := deepCopy .Values.affinity }}
+      {{- if and .Values.spread.onePodPerMachine (not (hasKey $affinity "podAntiAffinity")) }}
+      {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (fromYaml (include "quorate.selector" .))) }}
+      {{- $_ := set $affinity "podAntiAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" (list $term)) }}
       {{- end }}
+      affinity: {{ toJson $affinity }}
       containers:
         - name: quorate
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ include "quorate.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [/quorate, start]
           args:
             - --name=$(POD_NAME)
             - --peers={{ $scheme }}://{{ $name }}-{}.{{ $domain }}:2380
             - --expected-nodes=$(EXPECTED_NODES)
-            - --cluster-secret-file=/etc/quorate/cluster/secret
+            - --cluster-secret-file=/etc/quorate/cluster/{{ .Values.cluster.existingSecretKey }}
             - --data-dir=/data/quorate
             - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
             - --advertise-client-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2379
@@ -83,7 +78,7 @@ spec:
             - --locality=zone=$(ZONE)
             {{- end }}
             {{- if .Values.auth.enabled }}
-            - --root-password-file=/etc/quorate/root/password
+            - --root-password-file=/etc/quorate/root/{{ .Values.auth.existingSecretKey }}
             {{- end }}
             {{- if .Values.tls.enabled }}
             - --cert-file=/etc/quorate/server-tls/tls.crt
@@ -109,6 +104,21 @@ spec:
             - --backup-encryption-key=/etc/quorate/backup-key/key
             {{- end }}
             {{- end }}
+            {{- $discovery := .Values.discovery }}
+            {{- if $discovery.http }}
+            - --listen-consul-urls={{ $scheme }}://0.0.0.0:8500
+            {{- end }}
+            {{- if $discovery.dns }}
+            - --listen-dns=0.0.0.0:8600
+            - --dns-truncate={{ $discovery.dnsTruncate }}
+            {{- end }}
+            {{- $hasDiscovery := or $discovery.http $discovery.dns }}
+            {{- if $hasDiscovery }}
+            - --consul-keyspace={{ $discovery.keyspace }}
+            {{- end }}
+            {{- with .Values.autoCompactionRetention | default (ternary "1h" "" $hasDiscovery) }}
+            - --auto-compaction-retention={{ . }}
+            {{- end }}
             {{- with .Values.extraArgs }}{{ toYaml . | nindent 12 }}{{ end }}
           env:
             - name: POD_NAME
@@ -131,13 +141,20 @@ spec:
             {{- if .Values.auth.enabled }}
             - {name: ETCDCTL_USER, value: root}
             - name: ETCDCTL_PASSWORD
-              valueFrom: {secretKeyRef: {name: {{ $secrets.root | quote }}, key: password}}
+              valueFrom: {secretKeyRef: {name: {{ $secrets.root | quote }}, key: {{ .Values.auth.existingSecretKey | quote }}}}
             {{- end }}
             {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
+            {{- if $discovery.http }}
+            - {name: consul, containerPort: 8500}
+            {{- end }}
+            {{- if $discovery.dns }}
+            - {name: dns, containerPort: 8600, protocol: UDP}
+            - {name: dns-tcp, containerPort: 8600}
+            {{- end }}
           # /livez also succeeds while a node waits for its cluster or reads its log, so there is no startup probe.
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
@@ -175,7 +192,7 @@ spec:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
+        {{- with .Values.storage.className | default (.Values.global).defaultStorageClass | default (.Values.global).storageClass }}
         storageClassName: {{ quote . }}
         {{- end }}
         resources:

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use super::{Client, Site, free_address, spawn};
+use super::{Client, ROOT_TOKEN, Site, free_address, spawn};
 use crate::server::{Server, http_get, wait_for};
 use crate::shell::{Running, TIMEOUT};
 
@@ -26,7 +26,8 @@ pub struct Balanced {
     pub address: SocketAddr,
     /// The DNS address of each node.
     pub name_servers: Vec<SocketAddr>,
-    site: Site,
+    /// The cluster.
+    pub site: Site,
     /// The leader at the start. It gets all connections while it runs.
     preferred: usize,
     _haproxy: Running,
@@ -35,26 +36,46 @@ pub struct Balanced {
 impl Balanced {
     /// Starts the processes, and waits until the address answers.
     pub fn start() -> Result<Self> {
-        let site = Site::start(3, &[])?;
+        Self::of(Site::start(3, &[])?)
+    }
+
+    /// Like [`Balanced::start`], with TLS, users and further flags. HAProxy then only passes on connections.
+    pub fn start_secured(flags: &[&str]) -> Result<Self> {
+        let mut site = Site::start_with_tls(3, flags)?;
+        site.enable_users()?;
+        Self::of(site)
+    }
+
+    fn of(site: Site) -> Result<Self> {
         site.run("keyspace update default --publish-dns --check-networks=127.0.0.0/8")?;
         let preferred =
             wait_for("a leader", TIMEOUT, || site.cluster.servers.iter().position(is_leader))?;
         let address = free_address()?;
-        let mut settings = format!("listen api\n bind {address}{RETRIES}");
+        let mode = if site.certificates.is_some() {
+            "\n mode tcp\n option redispatch 1\n"
+        } else {
+            RETRIES
+        };
+        let mut settings = format!("listen api\n bind {address}{mode}");
         for (node, listeners) in site.listeners.iter().enumerate() {
             let role = if node == preferred { "" } else { "backup" };
             writeln!(settings, " server n{node} {} check inter 200 fall 1 {role}", listeners.http)?;
         }
         let haproxy = start_haproxy(site.cluster.directory(), &settings)?;
-        wait_for("HAProxy forwards", TIMEOUT, || Client::new(address).read("catalog/nodes").ok())?;
         let name_servers = site.listeners.iter().map(|listeners| listeners.dns).collect();
-        Ok(Self { address, name_servers, site, preferred, _haproxy: haproxy })
+        let all = Self { address, name_servers, site, preferred, _haproxy: haproxy };
+        wait_for("HAProxy forwards", TIMEOUT, || all.client().read("catalog/nodes").ok())?;
+        Ok(all)
     }
 
-    /// Returns a new client.
+    /// Returns a new client, which is `root` if there are users.
     #[must_use]
     pub fn client(&self) -> Client {
-        Client::new(self.address)
+        let client = Client::new(self.address);
+        match &self.site.certificates {
+            Some(files) => client.with_tls(files.path("ca.crt")).with_token(ROOT_TOKEN),
+            None => client,
+        }
     }
 
     /// Kills the node that leads and has all connections. Waits until the others accept writes.

@@ -144,10 +144,16 @@ impl Agent {
             }
             Abuse::Lists => {
                 let tags = "&tag=".repeat(serial % 40);
-                let line = match serial % 4 {
+                let line = match serial % 5 {
                     0 => format!("GET kv/{}?recurse", "0".repeat(serial % 1_900)),
                     1 => format!("GET health/service/web?stale{tags}"),
                     2 => format!("GET kv/?keys&separator=-{serial}"),
+                    3 => {
+                        let term =
+                            format!("{}{serial}+in+Checks.ServiceTags", "t".repeat(serial % 110));
+                        let terms = vec![term; [1, 32, 33][serial % 3]];
+                        format!("GET health/service/web?filter={}", terms.join("+or+"))
+                    }
                     _ => "GET health/state/any".into(),
                 };
                 let _unread = self.send(&line, PASSWORD, "").await?;

@@ -279,6 +279,9 @@ pub const FACTORS: &[Factor] = &[
         name: "queries",
         limits: &[
             "options_max",
+            "filter_bytes_max",
+            "filter_terms_max",
+            "filter_work_bytes_max",
             "answer_bytes_max",
             "answer_cache_bytes",
             "blocking_queries_max",

@@ -182,6 +182,10 @@ pub(crate) struct SettingArgs {
     /// value allows none [default for a new keyspace: none]
     #[arg(long, value_name = "CIDR,...", hide_short_help = true)]
     check_networks: Option<String>,
+    /// Let all clients of Consul act for one node, as if they shared an agent. An instance then keeps its identity when its address
+    /// changes [default for a new keyspace: false, or as in the original of a copy or a backup]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_short_help = true)]
+    shared_consul_node: Option<bool>,
     /// Make reads and restores at one time consistent across all keyspaces with this option. Each write then takes at least twice
     /// the clock error in `quorate status --all` [default for a new keyspace: false, or as in the original of a copy or a backup]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_short_help = true)]
@@ -215,6 +219,7 @@ impl SettingArgs {
             publish_dns: self.publish_dns,
             check_networks: self.check_networks.clone(),
             commit_wait: self.commit_wait,
+            shared_consul_node: self.shared_consul_node,
             auto_compaction: self.auto_compaction.clone(),
         }
     }

@@ -45,6 +45,8 @@ See docs/guides/services.md.")]
 pub(crate) enum ServiceCommand {
     Register(Box<RegisterArgs>),
     /// List all services, with the numbers of their instances by status
+    #[command(after_help = "\
+UNCHECKED counts the instances without a TTL check or an active check. They stay in DNS when their host dies.")]
     List,
     /// Show the instances of a service, and the output of the checks that fail
     #[command(after_help = "\

@@ -164,6 +164,7 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with_nonzero("effective_auto_compaction", keyspace.effective_auto_compaction.as_str())
         .with("publish_dns", keyspace.settings().publish_dns())
         .with("check_networks", keyspace.settings().check_networks())
+        .with("shared_consul_node", keyspace.settings().shared_consul_node())
         .with("leader", json::id(keyspace.leader))
         .with("voters", json::ids(&keyspace.voters))
         .with("learners", json::ids(&keyspace.learners))
@@ -267,6 +268,11 @@ impl Show for KeyspaceDetails {
             ),
             ("history", history(keyspace)),
             ("dns", if keyspace.settings().publish_dns() { "published" } else { "" }.to_owned()),
+            (
+                "callers",
+                if keyspace.settings().shared_consul_node() { "one node of Consul" } else { "" }
+                    .to_owned(),
+            ),
             ("checks", keyspace.settings().check_networks().to_owned()),
             ("ranges", unless_zero(keyspace.data_ranges, ", and a sequencer on the nodes below")),
             ("split", splitting(keyspace)),

@@ -54,6 +54,13 @@ impl ShownInstance {
         self.checks.iter().any(is_active)
     }
 
+    /// Whether no check would notice the failure of its host. It then stays in DNS.
+    pub(crate) fn is_unchecked(&self) -> bool {
+        self.checks
+            .iter()
+            .all(|check| matches!(check.kind, CheckKind::Manual | CheckKind::Maintenance))
+    }
+
     /// Whether an active check has never run.
     pub(crate) fn lacks_result(&self) -> bool {
         self.checks.iter().any(lacks_result)
@@ -174,8 +181,10 @@ fn reason(check: &Check) -> &str {
 
 /// One row for each service. The instances must be ordered by service.
 pub(crate) fn services(instances: &[ShownInstance]) -> Listing {
-    let mut listing =
-        Listing::new("services", &["SERVICE", "PASSING", "WARNING", "CRITICAL", "TAGS"]);
+    let mut listing = Listing::new(
+        "services",
+        &["SERVICE", "PASSING", "WARNING", "CRITICAL", "UNCHECKED", "TAGS"],
+    );
     for group in instances.chunk_by(|a, b| a.service.name.eq_ignore_ascii_case(&b.service.name)) {
         let name = group[0].service.name.as_str();
         let mut cells = vec![printable(name)];
@@ -185,6 +194,9 @@ pub(crate) fn services(instances: &[ShownInstance]) -> Listing {
             cells.push(count.to_string());
             object = object.with(status.name(), count as u64);
         }
+        let unchecked = group.iter().filter(|one| one.is_unchecked()).count();
+        cells.push(unchecked.to_string());
+        object = object.with("unchecked", unchecked as u64);
         let tags: BTreeSet<_> = group.iter().flat_map(|one| &one.service.tags).collect();
         let tags: Vec<_> = tags.into_iter().map(String::as_str).collect();
         cells.push(printable(&tags.join(",")));

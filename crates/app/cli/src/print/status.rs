@@ -111,7 +111,9 @@ fn backups(cluster: &NodeListResponse) -> String {
     if *backed_up == 0 {
         // Only leaders report backups. An operator who has lost the quorum must not conclude that there are none.
         let has_no_quorum = observer.as_ref().is_some_and(|one| one.catalog_age_s.is_some());
-        let sentence = if !cluster.has_backup_target {
+        let sentence = if cluster.problems.iter().any(|one| one.kind == "awaits_restore") {
+            "The backups begin when this wait has ended."
+        } else if !cluster.has_backup_target {
             "No backup is set up: see `quorate backup enable --help`."
         } else if has_no_quorum {
             "Without a quorum, the backups are unknown: `quorate backup list --from URL` needs no cluster."

@@ -22,6 +22,7 @@ pub(super) fn read(
     let mut config = ConsulConfig {
         listen_urls: optional_urls("listen-consul-urls", &flags.listen_consul_urls)?,
         listen_dns: items(&flags.listen_dns).map(dns_address).collect::<Result<_, _>>()?,
+        truncates_dns: flags.dns_truncate.unwrap_or(false),
         ..ConsulConfig::default()
     };
     if let Some(name) = flags.consul_keyspace.as_deref().filter(|name| !name.is_empty()) {

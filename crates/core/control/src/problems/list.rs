@@ -43,6 +43,8 @@ kinds! {
     LostRange = "lost_range",
     /// The catalog or some keyspaces cannot serve requests.
     NoQuorum = "no_quorum",
+    /// A new cluster does not serve `default`, because it may replace a lost one that has a backup.
+    AwaitsRestore = "awaits_restore",
     /// A keyspace has the alarm `CORRUPT`: its replicas differ, and no majority has the same data.
     Corruption = "corruption",
     /// Some keyspaces refuse writes, because too few of their nodes have disk space for them.

@@ -42,6 +42,14 @@ pub(super) fn active_checks(state: &State) -> impl Iterator<Item = (CheckKey, &C
     })
 }
 
+/// The address of a node. If that has none, the address of the instance.
+fn local_host<'a>(node: &'a Record, record: &'a Record) -> &'a str {
+    match &record.service {
+        Some(service) if node.node.address.is_empty() => &service.address,
+        _ => &node.node.address,
+    }
+}
+
 impl Job {
     /// `None` if the state has no such active check.
     pub(super) fn new(key: CheckKey, state: &State, limits: &Limits) -> Option<Self> {
@@ -66,7 +74,13 @@ impl Job {
     /// The address or host name that `localhost` stands for.
     #[must_use]
     pub fn node_address(&self) -> &str {
-        &self.node.node.address
+        local_host(&self.node, &self.record)
+    }
+
+    /// The length of the output that the check keeps, which is at most `bytes_max`.
+    #[must_use]
+    pub fn output_bytes_max(&self, bytes_max: usize) -> usize {
+        self.check().output_bytes_max.map_or(bytes_max, |own| bytes_max.min(own.get()))
     }
 
     /// The check as it is stored now, unless it was removed or redefined. Then the outcome of this job says nothing about it.
@@ -79,7 +93,8 @@ impl Job {
             || (check.probe() == Some(self.probe())
                 && check.indexes.create == self.check().indexes.create);
         // broken KeepsResultOfOldTarget: let has_probe = true;
-        let has_address = Arc::ptr_eq(node, &self.node) || node.node.address == self.node_address();
+        let has_address = (Arc::ptr_eq(node, &self.node) && Arc::ptr_eq(record, &self.record))
+            || local_host(node, record) == self.node_address();
         (has_probe && has_address).then_some(check)
     }
 }

@@ -91,11 +91,8 @@ impl Results {
         if !is_new {
             return;
         }
-        let mut end = finding.output.len().min(state.output_bytes_max());
-        while !finding.output.is_char_boundary(end) {
-            end -= 1;
-        }
-        finding.output = finding.output[..end].to_owned();
+        let Some(stored) = finding.job.stored(state) else { return };
+        finding.output = stored.kept_output(&finding.output, state.output_bytes_max()).to_owned();
         if self.waiting.entry(key.record).or_default().insert(key.id, finding).is_none() {
             self.count += 1;
         }

@@ -38,19 +38,24 @@ struct Scheduled {
 }
 
 impl Scheduled {
-    /// Counts an outcome, and returns whether it reaches its threshold.
+    /// Counts an outcome, and returns the status whose threshold it has reached.
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn count(&mut self, status: Status) -> bool {
+    fn count(&mut self, status: Status) -> Option<Status> {
         let probe = self.job.probe();
         if status == Status::Critical {
             self.successes = 0;
             self.failures = self.failures.saturating_add(1);
-            return self.failures >= probe.failures_before_critical;
+            if self.failures >= probe.failures_before_critical {
+                return Some(Status::Critical);
+            }
+            return (1..=self.failures)
+                .contains(&probe.failures_before_warning)
+                .then_some(Status::Warning);
         }
         self.successes = self.successes.saturating_add(1);
-        // broken CountsScatteredFailures: return true;
+        // broken CountsScatteredFailures: return Some(status);
         self.failures = 0;
-        self.successes >= probe.successes_before_passing
+        (self.successes >= probe.successes_before_passing).then_some(status)
     }
 }
 
@@ -172,7 +177,15 @@ impl Schedule {
         };
         // As in Consul, the thresholds do not delay the first result.
         let is_first = stored.is_some_and(|stored| stored.output.is_empty());
-        let counts = check.count(status) || is_first || is_forbidden;
+        let reached = check.count(status);
+        let counts = reached.is_some() || is_first || is_forbidden;
+        let status = match (reached, stored) {
+            // A failure never improves the status.
+            (Some(reached), Some(stored)) if reached < status && !is_first && !is_forbidden => {
+                reached.max(stored.status)
+            }
+            _ => status,
+        };
         let is_change = stored.is_some_and(|stored| stored.status != status);
         let is_confirmed = std::mem::take(&mut check.is_confirming);
         let is_doubtful = outcome.verdict == Verdict::Unreachable && !is_confirmed;

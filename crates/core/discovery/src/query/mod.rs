@@ -3,6 +3,7 @@
 //! A read has two steps. [`Query::read`] collects references to the data, which is fast. [`Selection::write`] filters and encodes them,
 //! which can take long, and so may run on another thread.
 
+mod filter;
 mod views;
 
 use std::sync::Arc;
@@ -10,13 +11,18 @@ use std::sync::Arc;
 use proto::etcdserverpb as pb;
 use proto::mvccpb::KeyValue;
 
+pub use self::filter::Filter;
+use self::filter::Subject;
 pub use self::views::{write_outcome, write_sessions};
 use crate::ops::{self, Span};
 use crate::records::{Meta, Record, Session};
-use crate::{Consistency, Directory, Error, Host, State, Topic, kv, layout};
+use crate::{Consistency, Directory, Error, Host, Limits, State, Topic, kv, layout, listing};
 
 /// The size of the names and numbers that an answer adds to each entry, session, node, instance or check.
 const ITEM_BYTES: usize = 256;
+
+/// A comparison examines bytes at least this many times as fast as an answer encodes them.
+const FILTER_SPEEDUP: usize = 4;
 
 /// All that determines an answer, apart from the data.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -31,6 +37,8 @@ pub struct Query {
     pub node_meta: Meta,
     /// Only instances whose checks all pass.
     pub only_passing: bool,
+    /// Only items that meet this condition.
+    pub filter: Option<Filter>,
     /// Whether the JSON is indented.
     pub is_pretty: bool,
 }
@@ -76,6 +84,22 @@ pub enum QueryKind {
     AgentChecks,
 }
 
+impl QueryKind {
+    /// What a filter selects from its answer. As in Consul, the other calls have no such option.
+    pub(crate) fn filtered(&self) -> Option<Subject> {
+        use QueryKind::*;
+        match self {
+            Nodes => Some(Subject::Node),
+            Node | AgentServices => Some(Subject::Instance),
+            Services | Service => Some(Subject::InstanceOnNode),
+            Health => Some(Subject::Health),
+            ServiceChecks | NodeChecks | Checks | AgentChecks => Some(Subject::Check),
+            Entry | RawValue | Entries | Keys(_) => None,
+            Session | Sessions | NodeSessions | AgentService(_) => None,
+        }
+    }
+}
+
 /// A record with that of its node. For a node, both are the same.
 #[derive(Clone, Debug)]
 struct Row {
@@ -92,6 +116,7 @@ pub struct Selection {
     pub index: i64,
     query: Query,
     entries: Vec<KeyValue>,
+    keys: Vec<String>,
     sessions: Vec<Arc<Session>>,
     rows: Vec<Row>,
 }
@@ -105,6 +130,7 @@ impl Query {
             tags: Vec::new(),
             node_meta: Meta::new(),
             only_passing: false,
+            filter: None,
             is_pretty: false,
         }
     }
@@ -136,6 +162,7 @@ impl Query {
         match self.topic() {
             Topic::Key(key) => vec![Span::key(layout::entry(&key))],
             Topic::Prefix(prefix) => vec![Span::prefix(layout::entry(&prefix))],
+            Topic::Entries => vec![Span::prefix(layout::KV)],
             Topic::Session(id) => vec![Span::key(layout::session(&id))],
             Topic::Sessions => vec![Span::prefix(layout::SESSIONS)],
             Topic::Nodes => vec![Span::prefix(layout::NODES)],
@@ -157,14 +184,15 @@ impl Query {
         };
         let labels = self.node_meta.iter().flat_map(|(name, value)| [name, value]);
         let texts = labels.chain(&self.tags).chain(of_kind).chain([&self.subject]);
-        texts.map(|text| text.len() + 64).sum()
+        texts.map(|text| text.len() + 64).sum::<usize>()
+            + self.filter.as_ref().map_or(0, Filter::bytes)
     }
 
     /// Collects the data. Only entries are read with the permissions of the host. For other queries, the caller must
     /// [authorize](crate::authorize) the [spans](Query::spans) and catch up before.
     ///
     /// # Errors
-    /// If there are too many entries, or the host fails.
+    /// If there are too many entries, the filter would take too long, or the host fails.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub async fn read(
         &self,
@@ -173,21 +201,16 @@ impl Query {
     ) -> Result<Selection, Error> {
         let topic = self.topic();
         if !matches!(topic, Topic::Key(_) | Topic::Prefix(_)) {
-            return Ok(self.select(&host.state()));
+            let selection = self.select(&host.state());
+            let max = host.limits().filter_work_bytes_max;
+            if selection.filter_work_bytes() > max {
+                let what = "the work for the filter";
+                return Err(Error::over_limit(what, "filter_work_bytes_max", max));
+            }
+            return Ok(selection);
         }
-        let max = host.limits().listed_keys_max;
-        let reads = self.spans().into_iter().map(|span| {
-            let keys_only = matches!(self.kind, QueryKind::Keys(_));
-            let limit = i64::try_from(max + 1).unwrap_or(i64::MAX);
-            ops::get(pb::RangeRequest { keys_only, limit, ..consistency.range(span) })
-        });
-        let response = host.txn(ops::txn(Vec::new(), reads.collect())).await?;
-        let mut revision = ops::revision(&response);
-        let entries = ops::found(response).next().unwrap_or_default();
-        if entries.len() > max {
-            return Err(Error::over_limit("the number of keys", "listed_keys_max", max));
-        }
-        let mut index = entries.iter().map(|entry| entry.mod_revision).max().unwrap_or(0);
+        let Selection { mut revision, mut index, query, entries, keys, sessions, rows } =
+            self.read_entries(host, consistency).await?;
         // Only the state knows when an entry was deleted. It may be ahead of the read, whose result lacks the later deletions.
         if entries.is_empty() || matches!(topic, Topic::Prefix(_)) {
             let needed = revision;
@@ -200,8 +223,46 @@ impl Query {
             // The client may wait for the release, which needs a node with the state.
             let _the_entry_is_valid_anyway = host.catch_up(0).await;
         }
-        let query = self.clone();
-        Ok(Selection { revision, index, query, entries, sessions: Vec::new(), rows: Vec::new() })
+        Ok(Selection { revision, index, query, entries, keys, sessions, rows })
+    }
+
+    /// Reads entries or their keys. The index of the result does not cover deletions yet.
+    async fn read_entries(
+        &self,
+        host: &impl Host,
+        consistency: Consistency,
+    ) -> Result<Selection, Error> {
+        if let QueryKind::Keys(separator) = &self.kind {
+            let found = listing::list(host, &self.subject, separator, consistency).await?;
+            return Ok(Selection {
+                keys: found.names,
+                ..self.empty(found.revision, found.last_change)
+            });
+        }
+        let max = host.limits().listed_keys_max;
+        let limit = i64::try_from(max + 1).unwrap_or(i64::MAX);
+        let read = |span| ops::get(pb::RangeRequest { limit, ..consistency.range(span) });
+        let reads = self.spans().into_iter().map(read).collect();
+        let response = host.txn(ops::txn(Vec::new(), reads)).await?;
+        let revision = ops::revision(&response);
+        let entries = ops::found(response).next().unwrap_or_default();
+        if entries.len() > max {
+            return Err(listing::too_many_keys(max));
+        }
+        let index = entries.iter().map(|entry| entry.mod_revision).max().unwrap_or(0);
+        Ok(Selection { entries, ..self.empty(revision, index) })
+    }
+
+    fn empty(&self, revision: i64, index: i64) -> Selection {
+        Selection {
+            revision,
+            index,
+            query: self.clone(),
+            entries: Vec::new(),
+            keys: Vec::new(),
+            sessions: Vec::new(),
+            rows: Vec::new(),
+        }
     }
 
     /// Collects the data of a query that is not for entries.
@@ -213,14 +274,8 @@ impl Query {
             Topic::Sessions => state.sessions().values().cloned().collect(),
             _ => Vec::new(),
         };
-        Selection {
-            revision: state.revision(),
-            index: state.index(&topic),
-            query: self.clone(),
-            entries: Vec::new(),
-            sessions,
-            rows: self.rows(&topic, state.directory()),
-        }
+        let rows = self.rows(&topic, state.directory());
+        Selection { sessions, rows, ..self.empty(state.revision(), state.index(&topic)) }
     }
 
     fn rows(&self, topic: &Topic, directory: &Directory) -> Vec<Row> {
@@ -239,7 +294,8 @@ impl Query {
                 }
                 directory.instances_on(name).chain([node]).map(|one| row(node, one)).collect()
             }
-            Topic::Key(_) | Topic::Prefix(_) | Topic::Sessions | Topic::Session(_) => Vec::new(),
+            Topic::Key(_) | Topic::Prefix(_) | Topic::Entries => Vec::new(),
+            Topic::Sessions | Topic::Session(_) => Vec::new(),
         }
     }
 }
@@ -249,17 +305,32 @@ impl Selection {
     #[must_use]
     pub fn is_missing(&self) -> bool {
         match self.query.kind {
-            QueryKind::Keys(_) => self.entries.is_empty() && !self.query.subject.is_empty(),
+            QueryKind::Keys(_) => self.keys.is_empty() && !self.query.subject.is_empty(),
             QueryKind::Entry | QueryKind::RawValue | QueryKind::Entries => self.entries.is_empty(),
             QueryKind::AgentService(_) => self.rows.is_empty(),
             _ => false,
         }
     }
 
-    /// An estimate of the bytes that [`Selection::write`] processes. An answer repeats the node for each instance, and the tags for
-    /// each check.
+    /// Whether the answer has more than half of the keys that a list may have.
+    #[must_use]
+    pub fn is_crowded(&self, limits: &Limits) -> bool {
+        self.entries.len() + self.keys.len() > limits.listed_keys_max / 2
+    }
+
+    /// An estimate of the time for [`Selection::write`], as the bytes that it would encode in this time.
     #[must_use]
     pub fn work_bytes(&self) -> usize {
+        self.data_bytes() + self.filter_work_bytes() / FILTER_SPEEDUP
+    }
+
+    fn filter_work_bytes(&self) -> usize {
+        let filter = self.query.filter.as_ref();
+        filter.map_or(0, |filter| filter.terms().saturating_mul(self.data_bytes()))
+    }
+
+    /// An answer repeats the node for each instance, and the tags for each check.
+    fn data_bytes(&self) -> usize {
         let of_record = |record: &Record| (record.bytes + ITEM_BYTES) * record.checks.len().max(1);
         let of_session =
             |session: &Arc<Session>| session.vital_checks().map(String::len).sum::<usize>();
@@ -267,6 +338,7 @@ impl Selection {
         let sessions =
             self.sessions.iter().map(|one| ITEM_BYTES + one.name.len() + of_session(one));
         let rows = self.rows.iter().map(|row| of_record(&row.node) + of_record(&row.record));
-        entries.chain(sessions).chain(rows).sum()
+        let keys = self.keys.iter().map(|key| size_of_val(key) + key.len());
+        entries.chain(keys).chain(sessions).chain(rows).sum()
     }
 }

@@ -8,10 +8,11 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
+use super::filter::{Item, Subject};
 use super::{QueryKind, Row, Selection};
 use crate::duration;
 use crate::kv::{Entry, Outcome, Refusal};
-use crate::records::{Check, CheckKind, Indexes, Node, Service, Session, Status};
+use crate::records::{Check, CheckKind, Indexes, Node, Protocol, Service, Session, Status};
 
 /// Writes fields of an object. A field with `?` is left out if it is `None`.
 macro_rules! fields {
@@ -73,7 +74,7 @@ impl Serialize for View<'_> {
             Self::Session(one) => session(map, one)?,
             Self::Node(one, datacenter) => {
                 node(map, one, datacenter)?;
-                fields! { map, "Meta": non_empty(&one.meta), }
+                fields! { map, "Meta": non_empty(&one.meta), "Locality"? &one.locality, }
                 indexes(map, one.indexes)?;
             }
             Self::NodeWithServices(one, datacenter, services) => {
@@ -165,6 +166,7 @@ fn service<M: SerializeMap>(map: &mut M, service: &Service) -> Result<(), M::Err
         "Port": service.port,
         "Weights": service.weights,
         "EnableTagOverride": service.enable_tag_override,
+        "Locality"? &service.locality,
     }
     Ok(())
 }
@@ -181,6 +183,7 @@ fn prefixed_service<M: SerializeMap>(map: &mut M, service: &Service) -> Result<(
         "ServiceMeta": service.meta,
         "ServicePort": service.port,
         "ServiceEnableTagOverride": service.enable_tag_override,
+        "ServiceLocality"? &service.locality,
         "ServiceProxy": View::Proxy,
         "ServiceConnect": View::Empty,
     }
@@ -211,7 +214,10 @@ fn check<M: SerializeMap>(
 
 fn definition<M: SerializeMap>(map: &mut M, check: &Check) -> Result<(), M::Error> {
     let text = |time: &Duration| non_empty(time).copied().map(duration::format);
-    fields! { map, "DeregisterCriticalServiceAfter"? text(&check.deregister_after), }
+    fields! { map,
+        "DeregisterCriticalServiceAfter"? text(&check.deregister_after),
+        "OutputMaxSize"? check.output_bytes_max,
+    }
     let CheckKind::Active(probe) = &check.kind else { return Ok(()) };
     map.serialize_entry(&check.kind.name().to_uppercase(), &probe.target)?;
     fields! { map,
@@ -221,7 +227,9 @@ fn definition<M: SerializeMap>(map: &mut M, check: &Check) -> Result<(), M::Erro
         "Header"? non_empty(&probe.headers),
         "Body"? non_empty(&probe.body),
         "TLSSkipVerify"? non_empty(&probe.tls_skip_verify),
-        "GRPCUseTLS"? non_empty(&probe.grpc_uses_tls),
+        "DisableRedirects"? non_empty(&probe.refuses_redirects),
+        "TCPUseTLS"? (probe.uses_tls && probe.protocol == Protocol::Tcp).then_some(true),
+        "GRPCUseTLS"? (probe.uses_tls && probe.protocol == Protocol::Grpc).then_some(true),
     }
     Ok(())
 }
@@ -281,13 +289,14 @@ impl Selection {
         let pretty = self.query.is_pretty;
         let mut entries = self.entries.iter().filter_map(crate::kv::Entry::decode);
         let sessions = self.sessions.iter().map(|session| &**session);
-        let by_id =
-            |view: fn(_) -> _| self.instances().map(move |(_, one)| (one.id.as_str(), view(one)));
+        let by_id = |view: fn(_) -> _| {
+            self.instances(datacenter).map(move |(_, one)| (one.id.as_str(), view(one)))
+        };
         let items: Vec<View<'_>> = match &self.query.kind {
             RawValue => return out.write_all(&entries.next().unwrap_or_default().value),
             Entry | Entries => return json(&List(entries.map(View::Entry)), pretty, out),
-            Keys(separator) => return json(&keys(entries, subject, separator), pretty, out),
-            Services => return json(&self.tags_by_service(), pretty, out),
+            Keys(_) => return json(&self.keys, pretty, out),
+            Services => return json(&self.tags_by_service(datacenter), pretty, out),
             Node => {
                 let services = by_id(View::Service).collect();
                 let node = self.rows.first().map(|row| &row.node.node);
@@ -301,7 +310,7 @@ impl Selection {
                 return json(&by_id(View::AgentService).next().map(|one| one.1), pretty, out);
             }
             AgentChecks => {
-                let checks = self.checks().map(|(check, view)| (check.id.as_str(), view));
+                let checks = self.checks(datacenter).map(|(check, view)| (check.id.as_str(), view));
                 return json(&BTreeMap::from_iter(checks), pretty, out);
             }
             Session | Sessions => sessions.map(View::Session).collect(),
@@ -309,26 +318,34 @@ impl Selection {
                 .filter(|one| one.node.eq_ignore_ascii_case(subject))
                 .map(View::Session)
                 .collect(),
-            Nodes => self.matching().map(|row| View::Node(&row.node.node, datacenter)).collect(),
+            Nodes => self
+                .matching(datacenter)
+                .map(|row| View::Node(&row.node.node, datacenter))
+                .collect(),
             Service => self
-                .instances()
+                .instances(datacenter)
                 .map(|(row, one)| View::ServiceOnNode(&row.node.node, one, datacenter))
                 .collect(),
-            Health => {
-                self.instances().map(|(row, one)| View::Health(row, one, datacenter)).collect()
-            }
-            ServiceChecks | NodeChecks => self.checks().map(|(_, view)| view).collect(),
+            Health => self
+                .instances(datacenter)
+                .map(|(row, one)| View::Health(row, one, datacenter))
+                .collect(),
+            ServiceChecks | NodeChecks => self.checks(datacenter).map(|(_, view)| view).collect(),
             Checks => {
                 let is_wanted = |check: &Check| subject == "any" || subject == check.status.name();
-                self.checks().filter(|(check, _)| is_wanted(check)).map(|(_, view)| view).collect()
+                self.checks(datacenter)
+                    .filter(|(check, _)| is_wanted(check))
+                    .map(|(_, view)| view)
+                    .collect()
             }
         };
         json(&items, pretty, out)
     }
 
-    fn matching(&self) -> impl Iterator<Item = &Row> {
+    fn matching(&self, datacenter: &str) -> impl Iterator<Item = &Row> {
         let query = &self.query;
-        self.rows.iter().filter(|Row { node, record }| {
+        let filter = query.filter.as_ref().filter(|filter| filter.subject() != Subject::Check);
+        self.rows.iter().filter(move |Row { node, record }| {
             let has_label = |(name, value)| node.node.meta.get::<String>(name) == Some(value);
             let has_tag =
                 |tag: &String| record.service.as_ref().is_some_and(|one| one.has_tag(tag));
@@ -336,22 +353,30 @@ impl Selection {
             query.node_meta.iter().all(has_label)
                 && query.tags.iter().all(has_tag)
                 && (!query.only_passing || is_passing())
+                && filter.is_none_or(|filter| filter.accepts(Item::new(node, record, datacenter)))
         })
     }
 
     /// Ordered by node and id.
-    fn instances(&self) -> impl Iterator<Item = (&Row, &Service)> {
-        let mut all: Vec<_> =
-            self.matching().filter_map(|row| Some((row, row.record.service.as_ref()?))).collect();
+    fn instances(&self, datacenter: &str) -> impl Iterator<Item = (&Row, &Service)> {
+        let mut all: Vec<_> = self
+            .matching(datacenter)
+            .filter_map(|row| Some((row, row.record.service.as_ref()?)))
+            .collect();
         all.sort_by_key(|(row, service)| (&row.node.node.name, &service.id));
         all.into_iter()
     }
 
     /// Ordered by node and id.
-    fn checks(&self) -> impl Iterator<Item = (&Check, View<'_>)> {
-        let rows = self.matching();
+    fn checks(&self, datacenter: &str) -> impl Iterator<Item = (&Check, View<'_>)> {
+        let rows = self.matching(datacenter);
         let mut all: Vec<_> =
             rows.flat_map(|row| row.record.checks.iter().map(move |check| (row, check))).collect();
+        if let Some(filter) = &self.query.filter {
+            all.retain(|(row, check)| {
+                filter.accepts(Item::new(&row.node, &row.record, datacenter).with_check(check))
+            });
+        }
         all.sort_by_key(|(row, check)| (&row.node.node.name, &check.id));
         let all = all.into_iter();
         all.map(|(row, check)| {
@@ -359,27 +384,11 @@ impl Selection {
         })
     }
 
-    fn tags_by_service(&self) -> BTreeMap<&String, BTreeSet<&String>> {
+    fn tags_by_service(&self, datacenter: &str) -> BTreeMap<&String, BTreeSet<&String>> {
         let mut services = BTreeMap::<_, BTreeSet<_>>::new();
-        for service in self.matching().filter_map(|row| row.record.service.as_ref()) {
+        for service in self.matching(datacenter).filter_map(|row| row.record.service.as_ref()) {
             services.entry(&service.name).or_default().extend(&service.tags);
         }
         services
     }
-}
-
-/// The keys up to the first separator after the prefix, like the names in a directory.
-fn keys(entries: impl Iterator<Item = Entry>, prefix: &str, separator: &str) -> Vec<String> {
-    let mut keys = Vec::new();
-    for Entry { mut key, .. } in entries {
-        if !separator.is_empty()
-            && let Some(position) = key.strip_prefix(prefix).and_then(|rest| rest.find(separator))
-        {
-            key.truncate(prefix.len() + position + separator.len());
-        }
-        if keys.last() != Some(&key) {
-            keys.push(key);
-        }
-    }
-    keys
 }

@@ -12,7 +12,7 @@ use super::{Action, Registration};
 use crate::ErrorKind::{NotFound, Rejected};
 use crate::ops::{self, Span};
 use crate::records::{
-    Check, CheckKind, Indexes, Node, Record, Service, Status, is_address, to_json,
+    Check, CheckKind, Indexes, Node, Record, Service, Status, needs_no_record, to_json,
 };
 use crate::{Error, Limits, State, layout};
 
@@ -172,7 +172,7 @@ impl<'a> Edit<'a> {
 
     /// Fails unless the node exists. The transaction fails if it is removed meanwhile.
     fn require_node(&mut self) -> Result<(), Error> {
-        if is_address(self.node) {
+        if needs_no_record(self.node) {
             return Ok(());
         }
         let record = self.state.directory().record(&layout::node(self.node));

@@ -22,7 +22,7 @@ use crate::{Consistency, Error, ErrorKind, Host, authorize, duration, layout};
 /// A change on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The name of the node. Unless it is an IP address, the node must have a record.
+    /// The name of the node. The node must have a record, unless it [needs none](crate::records::needs_no_record).
     pub node: String,
     /// What changes.
     pub action: Action,

@@ -17,6 +17,8 @@ pub enum Topic {
     Key(String),
     /// The entries with a prefix. Changes are only reported for their keys.
     Prefix(String),
+    /// All entries. Unlike for a prefix, the state also knows the last write.
+    Entries,
     /// All instances and their nodes, without checks.
     Services,
     /// The instances of one service and their nodes, without checks.
@@ -40,7 +42,9 @@ pub enum Topic {
 impl Topic {
     fn bytes(&self) -> usize {
         match self {
-            Self::Services | Self::Checks | Self::Nodes | Self::Sessions => CHANGE_BYTES,
+            Self::Entries | Self::Services | Self::Checks | Self::Nodes | Self::Sessions => {
+                CHANGE_BYTES
+            }
             Self::Key(name)
             | Self::Prefix(name)
             | Self::Service(name)

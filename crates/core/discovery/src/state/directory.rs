@@ -9,7 +9,7 @@ use super::Topic;
 use super::pairs::Pairs;
 use crate::layout;
 use crate::ops::Span;
-use crate::records::{Node, Record, Service, Status, is_address};
+use crate::records::{Node, Record, Service, Status, needs_no_record};
 
 /// An instance together with its node.
 #[derive(Clone, Copy, Debug)]
@@ -91,7 +91,7 @@ impl Directory {
     /// Whether instances and sessions may name this node.
     #[must_use]
     pub fn accepts_node(&self, name: &str) -> bool {
-        is_address(name) || self.node(name).is_some_and(|record| record.revision.is_some())
+        needs_no_record(name) || self.node(name).is_some_and(|record| record.revision.is_some())
     }
 
     /// The instances of one service, or of all.

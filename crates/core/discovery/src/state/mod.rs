@@ -26,6 +26,7 @@ pub use self::directory::{Directory, Instance};
 use self::pairs::Pairs;
 use crate::checker::Seat;
 use crate::layout::{self, Stored};
+use crate::listing::{self, Turnover};
 use crate::records::{Check, Lock, Record, Session, Status, from_json};
 use crate::{Error, Limits, duration, ops, sessions};
 
@@ -77,6 +78,7 @@ pub struct State {
     locks: BTreeMap<String, SeenLock>,
     locks_by_session: Pairs<String>,
     changes: Changes,
+    turnover: Turnover,
     agenda: Agenda,
     seat: Seat,
     /// The keys that are ignored, with the reasons.
@@ -121,6 +123,7 @@ impl State {
             locks: BTreeMap::new(),
             locks_by_session: Pairs::default(),
             changes: Changes::new(revision),
+            turnover: Turnover::default(),
             agenda: Agenda::default(),
             seat: Seat::default(),
             invalid: BTreeMap::new(),
@@ -165,7 +168,7 @@ impl State {
         self.revision
     }
 
-    /// A revision since which a topic has not changed. For entries, only deletions count.
+    /// A revision since which a topic has not changed. For a key or a prefix, only deletions count.
     #[must_use]
     pub fn index(&self, topic: &Topic) -> i64 {
         self.changes.index(topic)
@@ -234,6 +237,14 @@ impl State {
         self.locks.get(key)
     }
 
+    pub(crate) fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    pub(crate) fn turnover(&self) -> Turnover {
+        self.turnover
+    }
+
     pub(crate) fn seat(&self) -> &Seat {
         &self.seat
     }
@@ -280,7 +291,7 @@ impl State {
         let owned_key = || Bytes::copy_from_slice(key);
         let limits = self.limits;
         match kind {
-            Stored::Entry(name) => self.change_entry(now, name, new.is_none(), affected),
+            Stored::Entry(name) => self.change_entry(now, name, new, affected),
             Stored::Checker => self.seat = new.map(Seat::decode).unwrap_or_default(),
             Stored::Record => {
                 let key = owned_key();
@@ -350,21 +361,25 @@ impl State {
         &mut self,
         now: Duration,
         name: &str,
-        is_deleted: bool,
+        new: Option<&KeyValue>,
         affected: &mut Affected,
     ) {
         // etcd's API can write longer keys than any query can name. Only their prefixes matter.
         let end =
             (self.limits.key_bytes_max + 1..name.len()).find(|&end| name.is_char_boundary(end));
         let topic = Topic::Key(name[..end.unwrap_or(name.len())].to_owned());
-        if is_deleted {
+        if new.is_some_and(|stored| stored.create_revision == stored.mod_revision) {
+            self.turnover.created_weight += listing::weight(name, &self.limits);
+        }
+        if new.is_none() {
+            self.turnover.deletions += 1;
             self.changes.record(&topic, self.revision);
             // A client may delete a locked entry without the permission for its lock. The reconciliation removes the lock.
             if self.locks.get(name).is_some_and(|seen| matches!(seen.lock, Lock::Session(_))) {
                 self.agenda.set(&layout::lock(name), Some(now));
             }
         }
-        affected.topics.insert(topic);
+        affected.topics.extend([topic, Topic::Entries]);
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]

@@ -1,6 +1,7 @@
 //! The JSON bodies of requests.
 
 use std::net::IpAddr;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -12,8 +13,8 @@ use super::{Call, check_key, check_value_size};
 use crate::ErrorKind::{Invalid, Rejected, TooLarge};
 use crate::kv::{Operation, Refusal, Verb};
 use crate::records::{
-    AGENT_CHECK, Behavior, Check, CheckKind, Endpoint, Meta, Node, Probe, Protocol, Service,
-    Session, Status, Weights, check_name,
+    AGENT_CHECK, Behavior, Check, CheckKind, Endpoint, Locality, Meta, Node, Probe, Protocol,
+    Service, Session, Status, Weights, check_name,
 };
 use crate::registry::{Action, Change, Registration};
 use crate::{Error, Limits, sessions};
@@ -43,7 +44,10 @@ pub(super) fn session(mut fields: Fields, caller: String) -> Result<Session, Err
     let checks: Option<Vec<String>> = fields.take("checks")?;
     let wants_none = checks.as_ref().is_some_and(Vec::is_empty);
     let usual = if wants_none { Vec::new() } else { vec![AGENT_CHECK.to_owned()] };
-    let service_checks = fields.objects("servicechecks")?.into_iter().map(|mut one| one.take("id"));
+    let service_checks = fields.objects("servicechecks")?.into_iter().map(|mut one| {
+        let id = one.take("id")?;
+        one.finish().map(|()| id)
+    });
     let session = Session {
         name: fields.take("name")?,
         node: fields.text("node")?.unwrap_or(caller),
@@ -128,6 +132,15 @@ fn weights(mut fields: Fields) -> Result<Weights, Error> {
     Ok(weights)
 }
 
+fn locality(fields: &mut Fields) -> Result<Option<Box<Locality>>, Error> {
+    let Some(mut given) = fields.object("locality")?.filter(|given| !given.is_unused()) else {
+        return Ok(None);
+    };
+    let locality = Locality { region: given.take("region")?, zone: given.take("zone")? };
+    given.finish()?;
+    Ok(Some(Box::new(locality)))
+}
+
 fn service(fields: &mut Fields, name: String) -> Result<Service, Error> {
     let weights = fields.object("weights")?.map(weights);
     let service = Service {
@@ -138,6 +151,7 @@ fn service(fields: &mut Fields, name: String) -> Result<Service, Error> {
         tags: fields.take("tags")?,
         meta: fields.take("meta")?,
         tagged_addresses: fields.take("taggedaddresses")?,
+        locality: locality(fields)?,
         weights: weights.transpose()?.unwrap_or_default(),
         enable_tag_override: fields.take("enabletagoverride")?,
         ..Service::default()
@@ -162,10 +176,11 @@ fn check_kind(fields: &mut Fields) -> Result<CheckKind, Error> {
         method: fields.take("method")?,
         headers: fields.take("header")?,
         body: fields.take("body")?,
-        grpc_uses_tls: fields.take("grpcusetls")?,
+        refuses_redirects: fields.take("disableredirects")?,
         tls_skip_verify: fields.take("tlsskipverify")?,
         tls_server_name: fields.take("tlsservername")?,
         successes_before_passing: fields.take("successbeforepassing")?,
+        failures_before_warning: fields.take("failuresbeforewarning")?,
         failures_before_critical: fields.take("failuresbeforecritical")?,
         ..Probe::default()
     };
@@ -178,6 +193,18 @@ fn check_kind(fields: &mut Fields) -> Result<CheckKind, Error> {
         }
         probe.protocol = protocol;
         probe.target = target;
+    }
+    let tcp_uses_tls = fields.take("tcpusetls")?;
+    let grpc_uses_tls = fields.take("grpcusetls")?;
+    probe.uses_tls = match probe.protocol {
+        Protocol::Http => false,
+        Protocol::Tcp => tcp_uses_tls,
+        Protocol::Grpc => grpc_uses_tls,
+    };
+    // This only concerns a kind of check that is refused.
+    fields.ignore(&["h2pingusetls"]);
+    if probe.failures_before_warning > probe.failures_before_critical.max(1) {
+        return Err(invalid_check("FailuresBeforeWarning must not exceed FailuresBeforeCritical"));
     }
     if !ttl.is_zero() && !probe.interval.is_zero() {
         return Err(invalid_check("Interval and TTL cannot both be specified"));
@@ -209,8 +236,9 @@ fn described_check(fields: &mut Fields) -> Result<Check, Error> {
 fn defined_check(mut fields: Fields, check: Check) -> Result<Check, Error> {
     let kind = check_kind(&mut fields)?;
     let deregister_after = fields.duration("deregistercriticalserviceafter")?;
+    let output_bytes_max = NonZeroUsize::new(fields.take("outputmaxsize")?);
     fields.finish()?;
-    Ok(Check { kind, deregister_after, ..check })
+    Ok(Check { kind, deregister_after, output_bytes_max, ..check })
 }
 
 fn check_of_agent(mut fields: Fields) -> Result<Check, Error> {
@@ -299,6 +327,7 @@ pub(super) fn register(mut fields: Fields, limits: &Limits) -> Result<Change, Er
         address: fields.take("address")?,
         tagged_addresses: fields.take("taggedaddresses")?,
         meta: fields.take("nodemeta")?,
+        locality: locality(&mut fields)?,
         ..Node::default()
     };
     let keeps_node: bool = fields.take("skipnodeupdate")?;

@@ -93,7 +93,10 @@ impl Fields {
 
     /// Fails if a remaining field is in use, because Quorate would silently ignore it.
     pub(super) fn finish(self) -> Result<(), Error> {
-        let Some((name, _)) = self.0.iter().find(|(_, value)| !is_unused(value)) else {
+        let is_neutral = |name: &str, value: &Value| {
+            is_unused(value) || (matches!(name, "namespace" | "partition") && value == "default")
+        };
+        let Some((name, _)) = self.0.iter().find(|(name, value)| !is_neutral(name, value)) else {
             return Ok(());
         };
         Err(match name.as_str() {
@@ -101,7 +104,19 @@ impl Fields {
                 Error::unsupported("checks that run scripts: use a TTL check")
             }
             "aliasnode" | "aliasservice" => Error::unsupported("alias checks"),
-            "kind" | "proxy" | "connect" => Error::unsupported("the service mesh"),
+            "udp" | "h2ping" | "osservice" => Error::unsupported(
+                "checks with UDP, H2PING or OSService: use HTTP, TCP, GRPC or TTL",
+            ),
+            "sessionname" => Error::unsupported("checks that follow a session"),
+            "kind" | "proxy" | "connect" | "ai" | "exposedport" => {
+                Error::unsupported("the service mesh")
+            }
+            "socketpath" => Error::unsupported("instances with a SocketPath"),
+            "ports" => Error::unsupported("instances with several Ports: register one for each"),
+            "peername" => Error::unsupported("peering"),
+            "namespace" | "partition" => {
+                Error::unsupported("other namespaces or partitions than default: use keyspaces")
+            }
             _ => malformed(format_args!("json: unknown field {name:?}")),
         })
     }

@@ -11,10 +11,11 @@ use percent_encoding::percent_decode_str;
 
 use self::fields::Fields;
 use self::options::Options;
+pub(crate) use self::options::go_bool;
 use crate::ErrorKind::{Invalid, NotFound, WrongMethod};
 use crate::kv::{Operation, Refusal, Verb};
-use crate::query::{Query, QueryKind};
-use crate::records::{Session, Status, check_name};
+use crate::query::{Filter, Query, QueryKind};
+use crate::records::{SHARED_NODE, Session, Status, check_name};
 use crate::registry::{Action, Change, Registration};
 use crate::{Consistency, Error, Limits, duration, json, sessions};
 
@@ -34,6 +35,8 @@ pub struct RawRequest<'a> {
     pub body: &'a Bytes,
     /// The IP address of the client, which names its node.
     pub caller: &'a str,
+    /// Whether its node is [`SHARED_NODE`] instead. This only matters if the request [acts for a node](acts_for_node).
+    pub shares_node: bool,
 }
 
 /// A valid request.
@@ -150,6 +153,21 @@ pub fn parse_sender(raw: RawRequest<'_>, limits: &Limits) -> Result<Sender, Erro
     Ok(parser.sender)
 }
 
+/// Whether a request with this path would act for the node of an agent. Its query string and its headers then select its keyspace.
+#[must_use]
+pub fn acts_for_node(path: &str) -> bool {
+    let path = percent_decode_str(path).decode_utf8_lossy();
+    path.starts_with("/v1/agent/") || path.starts_with("/v1/session/create")
+}
+
+/// Parses what a query string says about the sender.
+///
+/// # Errors
+/// Some of those of [`parse`].
+pub fn sender_in(query: &str, limits: &Limits) -> Result<Sender, Error> {
+    Ok(Options::parse(query, limits)?.sender())
+}
+
 fn check_key(key: &str, limits: &Limits) -> Result<(), Error> {
     let max = limits.key_bytes_max;
     if key.len() > max {
@@ -187,7 +205,7 @@ struct Parser<'a> {
 impl<'a> Parser<'a> {
     fn new(raw: RawRequest<'a>, limits: &'a Limits) -> Result<Self, Error> {
         let options = Options::parse(raw.query, limits)?;
-        let sender = Sender { datacenter: options.text("dc"), token: options.text("token") };
+        let sender = options.sender();
         Ok(Self { raw, limits, options, sender })
     }
 
@@ -247,7 +265,8 @@ impl<'a> Parser<'a> {
 
     /// The node for which an agent would act.
     fn node(&self) -> Result<String, Error> {
-        self.named(self.options.text("node").as_deref().unwrap_or(self.raw.caller), "node name")
+        let usual = if self.raw.shares_node { SHARED_NODE } else { self.raw.caller };
+        self.named(self.options.text("node").as_deref().unwrap_or(usual), "node name")
     }
 
     fn named(&self, subject: &str, what: &str) -> Result<String, Error> {
@@ -334,6 +353,9 @@ impl<'a> Parser<'a> {
             query.tags = self.options.all("tag").map(str::to_owned).collect();
         }
         query.only_passing = query.kind == Health && self.options.flag("passing")?.unwrap_or(false);
+        if let (Some(text), Some(subject)) = (self.options.text("filter"), query.kind.filtered()) {
+            query.filter = Some(Filter::parse(&text, subject, self.limits)?);
+        }
         Ok(Call::Query(query))
     }
 
@@ -404,7 +426,13 @@ impl<'a> Parser<'a> {
             ("service", "register", "") => {
                 let replaces_checks =
                     self.options.flag("replace-existing-checks")?.unwrap_or(false);
-                let registration = bodies::agent_service(self.fields()?, self.limits)?;
+                let mut registration = bodies::agent_service(self.fields()?, self.limits)?;
+                if let Some(service) = &mut registration.service
+                    && service.address.is_empty()
+                    && self.node()? == SHARED_NODE
+                {
+                    self.raw.caller.clone_into(&mut service.address);
+                }
                 Action::Register(Box::new(Registration { replaces_checks, ..registration }))
             }
             ("service", "deregister", _) => Action::RemoveInstance(self.named(id, "service ID")?),

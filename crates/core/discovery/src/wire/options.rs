@@ -3,12 +3,23 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use super::Sender;
 use crate::ErrorKind::{Invalid, Rejected};
 use crate::{Error, Limits, duration};
 
-/// Options of Consul that change an answer, and that Quorate lacks. Like Consul, it ignores names that mean nothing.
-const UNSUPPORTED: [&str; 9] =
-    ["filter", "near", "ns", "partition", "peer", "sameness-group", "hash", "connect", "ingress"];
+/// Options of Consul that change an answer, and that Quorate lacks. It ignores hints such as `near` and `cached`. Like Consul, it also
+/// ignores names that mean nothing.
+const UNSUPPORTED: [&str; 7] =
+    ["ns", "partition", "peer", "sameness-group", "hash", "connect", "ingress"];
+
+/// Parses a boolean as Go does.
+pub(crate) fn go_bool(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    }
+}
 
 pub(super) struct Options<'a>(Vec<(Cow<'a, str>, Cow<'a, str>)>);
 
@@ -27,6 +38,10 @@ impl<'a> Options<'a> {
             }
         }
         Ok(Self(all))
+    }
+
+    pub(super) fn sender(&self) -> Sender {
+        Sender { datacenter: self.text("dc"), token: self.text("token") }
     }
 
     pub(super) fn all(&self, name: &'static str) -> impl Iterator<Item = &str> {
@@ -58,12 +73,9 @@ impl<'a> Options<'a> {
 
     /// A name without a value is true.
     pub(super) fn flag(&self, name: &'static str) -> Result<Option<bool>, Error> {
-        match self.get(name) {
-            None => Ok(None),
-            Some("" | "1" | "t" | "T" | "true" | "True" | "TRUE") => Ok(Some(true)),
-            Some("0" | "f" | "F" | "false" | "False" | "FALSE") => Ok(Some(false)),
-            Some(_) => Err(Invalid.because(format!("Invalid value for ?{name}"))),
-        }
+        let invalid = || Invalid.because(format!("Invalid value for ?{name}"));
+        let parse = |text: &str| if text.is_empty() { Some(true) } else { go_bool(text) };
+        self.get(name).map(|text| parse(text).ok_or_else(invalid)).transpose()
     }
 
     /// Fails if more than one of these options is present.

@@ -178,3 +178,48 @@ fn a_transaction_whose_answer_would_be_too_large_has_no_effect() {
     }
     assert_eq!(world.revision(), 2);
 }
+
+/// The fields of `github.com/hashicorp/consul/api` 1.34 that Consul 1.7 lacks.
+#[test]
+fn each_field_of_the_current_client_is_served_or_refused() {
+    let world = &World::new(Limits::default());
+    let register = |fields: &str| {
+        try_call(world, &format!("PUT agent/service/register {{'Name':'s',{fields}}}"))
+    };
+    let usual = "'Namespace':'default','Partition':'default'";
+    let locality = "'Locality':{'Region':'r','Zone':'z'}";
+    register(&format!("{usual},{locality},'Check':{{'TTL':'1h','OutputMaxSize':2}}")).unwrap();
+    call(world, "PUT agent/check/pass/service:s?note=long");
+    let found = call(world, "GET health/service/s?near=_agent&cached&merge-central-config");
+    assert!(found.contains(&locality.replace('\'', "\"")) && found.contains(r#""Output":"lo""#));
+    for line in [
+        format!(
+            "catalog/register {{'Node':'n','Address':'a',{usual},{locality},'Checks':[{{'Name':'c',{usual}}}]}}"
+        ),
+        format!("catalog/deregister {{'Node':'n',{usual}}}"),
+        format!("agent/check/register {{'Name':'c','TTL':'1h',{usual}}}"),
+        format!("session/create {{{usual},'ServiceChecks':[{{'ID':'service:s',{usual}}}]}}"),
+        format!("txn [{{'KV':{{'Verb':'set','Key':'k',{usual}}}}}]"),
+    ] {
+        call(world, &format!("PUT {line}"));
+    }
+    for fields in [
+        "'Namespace':'other'",
+        "'SocketPath':'/run/s'",
+        "'Ports':[{'Name':'a','Port':1}]",
+        "'Check':{'TTL':'1h','UDP':'h:1'}",
+        "'Check':{'Interval':'1h','H2PING':'h:1'}",
+    ] {
+        assert_eq!(register(fields).unwrap_err().kind, ErrorKind::Unsupported, "{fields}");
+    }
+}
+
+#[test]
+fn a_filter_is_refused_before_it_takes_too_long() {
+    let world = &World::new(Limits { filter_work_bytes_max: 1000, ..Limits::default() });
+    call(world, "PUT agent/service/register {'Name':'s','Tags':['a']}");
+    assert_eq!(call(world, "GET catalog/services?filter=a+in+ServiceTags"), r#"{"s":["a"]}"#);
+    assert_eq!(call(world, "GET catalog/services?filter=b+in+ServiceTags"), "{}");
+    let longer = try_call(world, "GET catalog/services?filter=a+in+ServiceTags+or+ServicePort==1");
+    assert!(longer.unwrap_err().message.contains("filter_work_bytes_max"));
+}

@@ -187,6 +187,7 @@ impl SimHost<'_> {
             query,
             body: &body,
             caller: "10.0.0.1",
+            shares_node: false,
         };
         let mut out = Vec::new();
         match wire::parse(raw, self.limits())?.call {

@@ -245,6 +245,18 @@ impl Context {
         self.remote.as_deref().unwrap_or_else(|| self.keyspace.node.keyspace_name())
     }
 
+    /// Whether a client wants something of `default` that an administrator does not need for a restore.
+    fn uses_data_of_default(&self) -> bool {
+        let is_for_administrator = matches!(
+            self.call,
+            Call::Authenticate | Call::AuthStatus | Call::Status | Call::MemberList | Call::Alarm
+        );
+        self.keyspace_name() == DEFAULT_KEYSPACE
+            && !self.client.is_node
+            && goes_to_source(self.call)
+            && !is_for_administrator
+    }
+
     /// Counts the call for its connection and its keyspace.
     fn count_call(&mut self) {
         if self.client.is_node {
@@ -274,6 +286,12 @@ impl Context {
     async fn check_restrictions(&self) -> Result<(), Failure> {
         if self.keyspace.reuses_name && !self.client().is_node {
             self.client().age.check(self.keyspace.node.keyspace_id())?;
+        }
+        if self.keyspace.node.awaits_restore() && self.uses_data_of_default() {
+            return Err(Failure::new(
+                Code::Unavailable,
+                format!("quorate: {}", crate::AWAITS_RESTORE),
+            ));
         }
         let raft_status = self.keyspace.raft_status();
         let is_learner = raft_status.is_learner && self.keyspace.is_reserved();

@@ -33,7 +33,7 @@ pub(super) async fn check(dialer: &Dialer<'_>) -> Result<String, Failure> {
     let probe = dialer.job.probe();
     let target = Target::of(probe).map_err(Failure::critical)?;
     let (authority, service) = split_service(&probe.target);
-    let scheme = if probe.grpc_uses_tls { "https" } else { "http" };
+    let scheme = if probe.uses_tls { "https" } else { "http" };
     let implied_host = if authority.starts_with(':') { "localhost" } else { "" };
     let request = http::Request::post(format!(
         "{scheme}://{implied_host}{authority}/grpc.health.v1.Health/Check"
@@ -47,7 +47,7 @@ pub(super) async fn check(dialer: &Dialer<'_>) -> Result<String, Failure> {
     let length = u32::try_from(message.len()).map_err(Failure::critical)?;
     let body = [&[0][..], &length.to_be_bytes(), &message].concat();
 
-    let stream = dialer.open(&target, probe.grpc_uses_tls.then_some("h2")).await?;
+    let stream = dialer.open(&target, probe.uses_tls.then_some("h2")).await?;
     let (body, trailers) =
         dialer.in_time("the response", call(stream, request, body.into())).await?;
     judge(&body, &trailers).map_err(Failure::critical)?;

@@ -147,7 +147,7 @@ async fn fetch(
     let mut request = Request::new(dialer.job.probe())?;
     while *redirects < REDIRECTS_MAX {
         let response = request.send(dialer, kept_bytes).await?;
-        if !request.redirect(&response)? {
+        if dialer.job.probe().refuses_redirects || !request.redirect(&response)? {
             return Ok(response);
         }
         *redirects += 1;

@@ -119,8 +119,12 @@ pub(crate) async fn admit(caller: &Caller<'_>, change: &Change) -> Result<(), Er
     let given = registration.node.as_ref();
     let implied = Node::implied(&change.node);
     let node = if registration.keeps_node { stored.or(given) } else { given.or(stored) };
+    let local_host = match (&node.unwrap_or(&implied).address, &registration.service) {
+        (address, Some(service)) if address.is_empty() => &service.address,
+        (address, _) => address,
+    };
     for target in targets {
-        if let Ok(host) = target.host_from(&node.unwrap_or(&implied).address) {
+        if let Ok(host) = target.host_from(local_host) {
             allowance
                 .check_host(host)
                 .map_err(|reason| ErrorKind::Invalid.because(format!("Invalid check: {reason}")))?;
@@ -240,7 +244,10 @@ impl Runner<'_> {
         let _permit = checks.runs.acquire().await;
         let dialer = self.dialer(job, job.timeout);
         let result = match job.probe().protocol {
-            Protocol::Http => return http::check(&dialer, checks.limits.output_bytes_max).await,
+            Protocol::Http => {
+                return http::check(&dialer, job.output_bytes_max(checks.limits.output_bytes_max))
+                    .await;
+            }
             Protocol::Tcp => check_tcp(&dialer).await,
             Protocol::Grpc => grpc::check(&dialer).await,
         };
@@ -268,6 +275,8 @@ impl Runner<'_> {
 
 async fn check_tcp(dialer: &Dialer<'_>) -> Result<String, Failure> {
     let probe = dialer.job.probe();
-    dialer.connect(&Target::of(probe).map_err(Failure::critical)?).await?;
+    // The handshake offers no protocol.
+    let tls_protocol = probe.uses_tls.then_some("");
+    dialer.open(&Target::of(probe).map_err(Failure::critical)?, tls_protocol).await?;
     Ok(format!("TCP connect {}: Success", probe.target))
 }

@@ -41,7 +41,7 @@ impl Fixture {
     pub(super) fn new() -> Self {
         let limits = Limits::default();
         let state = Rc::new(RefCell::new(State::new(1, limits)));
-        Self { responder: Responder::new(state, &limits, 1), now: Duration::ZERO }
+        Self { responder: Responder::new(state, &limits, false, 1), now: Duration::ZERO }
     }
 
     pub(super) fn store(&self, record: &Value) {

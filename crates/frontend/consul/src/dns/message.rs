@@ -105,8 +105,8 @@ impl<'a> Query<'a> {
         Ok(Self { question, header, bytes_max, answers_max })
     }
 
-    /// The number of records that would fit if each had the least size of its kind.
-    pub(super) fn records_max(&self, kind: RecordKind) -> usize {
+    /// The number of records that would fit if each had the least size of its kind, and one more, which shows that the answer lacks some.
+    pub(super) fn records_wanted(&self, kind: RecordKind) -> usize {
         let least_bytes = match kind {
             RecordKind::A => 16,
             RecordKind::Aaaa => 28,
@@ -114,7 +114,7 @@ impl<'a> Query<'a> {
             // A name has at most one alias (RFC 2181 §10.1).
             RecordKind::Cname => return 1,
         };
-        self.answers_max.min(self.bytes_max / least_bytes)
+        self.answers_max.min(self.bytes_max / least_bytes) + 1
     }
 
     /// The reply that tells the client to use TCP.
@@ -131,12 +131,22 @@ impl<'a> Query<'a> {
         encode(self.empty(), code)
     }
 
-    /// Leaves out the records that do not fit. As in Consul, the rest is a valid answer without the flag TC.
-    pub(super) fn answer(&self, records: &Records) -> Reply {
-        let mut count = ANSWERS_MAX;
+    /// Leaves out the records that do not fit. The rest is a valid answer, which has the flag TC only with `marks_omissions`.
+    pub(super) fn answer(&self, records: &Records, marks_omissions: bool) -> Reply {
+        let (aliases, all) = match records {
+            Records::Hosts(hosts) => {
+                (hosts.iter().filter(|host| host.kind() == RecordKind::Cname).count(), hosts.len())
+            }
+            Records::Targets { targets, .. } => (0, targets.len()),
+            Records::None | Records::Soa | Records::Ns(_) => (0, 0),
+        };
+        let mut count = aliases + self.answers_max;
         while count > 0 {
-            let packet = self.with(records, count);
+            let mut packet = self.with(records, count);
             count = count.min(packet.answers.len());
+            if marks_omissions && count < all {
+                packet.set_flags(PacketFlag::TRUNCATION);
+            }
             let reply = encode(packet, RCODE::NoError);
             if reply.bytes.len() <= self.bytes_max {
                 return reply;

@@ -121,7 +121,12 @@ impl Consul {
         let limits = &self.config.limits;
         let server = Rc::new(DnsServer {
             consul: Rc::clone(self),
-            responder: RefCell::new(Responder::new(Rc::clone(self), limits, seed)),
+            responder: RefCell::new(Responder::new(
+                Rc::clone(self),
+                limits,
+                self.config.truncates_dns,
+                seed,
+            )),
             budgets: RefCell::new(Budgets::new(limits, seed)),
             tcp_turn: tokio::sync::Mutex::default(),
         });

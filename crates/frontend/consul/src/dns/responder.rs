@@ -48,15 +48,18 @@ pub(super) struct Responder<Z> {
     rosters: Rosters,
     random: SplitMix64,
     udp_bytes_max: usize,
+    /// See [`ConsulConfig::truncates_dns`](crate::ConsulConfig::truncates_dns).
+    pub(super) truncates: bool,
 }
 
 impl<Z: Zones> Responder<Z> {
-    pub(super) fn new(zones: Z, limits: &Limits, seed: u64) -> Self {
+    pub(super) fn new(zones: Z, limits: &Limits, truncates: bool, seed: u64) -> Self {
         Self {
             zones,
             rosters: Rosters::new(limits.dns_cache_bytes),
             random: SplitMix64::new(seed),
             udp_bytes_max: limits.dns_udp_bytes_max,
+            truncates,
         }
     }
 
@@ -71,7 +74,9 @@ impl<Z: Zones> Responder<Z> {
             return Some(query.truncated()).filter(|reply| reply.bytes.len() <= bytes.len());
         }
         Some(match self.resolve(&query, arrival) {
-            Ok(records) => query.answer(&records),
+            Ok(records) => {
+                query.answer(&records, self.truncates && arrival.transport == Transport::Udp)
+            }
             Err(code) => query.failure(code),
         })
     }
@@ -137,7 +142,7 @@ impl<Z: Zones> Responder<Z> {
     ) -> Result<Records, RCODE> {
         let roster = self.rosters.get(now, &zone, name).ok_or(RCODE::NameError)?;
         for &kind in kinds(query.question.qtype) {
-            let targets = roster.sample(tag, kind, query.records_max(kind), &mut self.random);
+            let targets = roster.sample(tag, kind, query.records_wanted(kind), &mut self.random);
             if targets.is_empty() {
                 continue;
             }

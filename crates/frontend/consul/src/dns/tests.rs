@@ -192,3 +192,26 @@ fn responses_and_invalid_or_excess_queries_are_not_amplified() {
         assert_eq!(reply, (len >= 12).then_some((RCODE::FormatError, 12)));
     }
 }
+
+#[test]
+fn the_flag_tc_marks_exactly_the_incomplete_replies_if_that_is_wanted() {
+    for (instances, kind, edns_bytes, transport, lacks_some) in [
+        (3, A, None, Udp, false),
+        (4, A, None, Udp, true),
+        (40, A, Some(1232), Udp, false),
+        (40, SRV, Some(1232), Udp, true),
+        (100, A, Some(1232), Udp, true),
+        (2000, A, None, Tcp, false),
+    ] {
+        let mut fixture = with_instances(instances);
+        for truncates in [false, true] {
+            fixture.responder.truncates = truncates;
+            let reply = fixture.send(&query("web.service.consul", kind, edns_bytes), transport);
+            assert_eq!(
+                reply.unwrap().is_truncated,
+                truncates && lacks_some,
+                "{instances} {kind:?}"
+            );
+        }
+    }
+}

@@ -66,6 +66,7 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
       ['Rate limit', settings.rate_limit ? rate(settings.rate_limit) : 'none'],
       ['Automatic compaction', settings.auto_compaction ?? 'default'],
       ...(settings.commit_wait ? [['Commit-wait', 'on']] : []),
+      ...(settings.shared_consul_node ? [['Clients of Consul', 'share one node']] : []),
       ...(hosts.length > 0 ? [['Core thread', hosts.map((node) => `${coreThreadOf(first, node)} on ${node.name}`).join(', ')]] : []),
     ]} /><//>
     <${Card} title="Ranges">

@@ -40,6 +40,18 @@ impl Handle {
         self.shared.awaits_replicas.load(Ordering::Relaxed)
     }
 
+    /// Whether the cluster is new, and may replace a lost one that has a backup. The node is then not ready, and serves no data of
+    /// `default`, because clients would take the empty keyspace for the truth.
+    #[must_use]
+    pub fn awaits_restore(&self) -> bool {
+        self.shared.awaits_restore.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Handle::awaits_restore`].
+    pub fn set_awaits_restore(&self, awaits: bool) {
+        self.shared.awaits_restore.store(awaits, Ordering::Relaxed);
+    }
+
     /// The problems that this node knows, the most urgent first.
     #[must_use]
     pub fn problems(&self) -> Arc<Vec<Problem>> {

@@ -561,6 +561,7 @@ fn shared(
         data_dir: Mutex::new(config.data_dir.clone()),
         is_upgraded: is_upgraded.into(),
         awaits_replicas: false.into(),
+        awaits_restore: false.into(),
     }
 }
 

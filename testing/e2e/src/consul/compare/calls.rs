@@ -42,6 +42,45 @@ const VERBS: &[&str] = &[
     "delete-cas",
 ];
 
+/// The comparisons of filters. None concerns what an agent adds to its own node, such as the check `serfHealth`.
+const NODE_TERMS: &[&str] = &[
+    "Node == n1",
+    "Node not contains \"2\"",
+    "Address != `10.0.0.1`",
+    "Meta.rack == 1",
+    "Meta[\"rack\"] != \"2\"",
+    "os in Meta",
+    "nu not in Meta.os",
+    "TaggedAddresses.wan == \"192.0.2.1\"",
+];
+const INSTANCE_TERMS: &[&str] = &[
+    "ID == \"i/1\"",
+    "Service != web",
+    "Port == 80",
+    "Port != 0",
+    "v1 in Tags",
+    "Tags not contains V2",
+    "Tags is empty",
+    "Meta is not empty",
+    "Meta.version == 1",
+    "Address == host.example",
+    "Weights.Passing == 3",
+    "EnableTagOverride == false",
+    "TaggedAddresses.lan_ipv4.Port != 80",
+    "Kind == \"\"",
+];
+const CHECK_TERMS: &[&str] = &[
+    "Status == critical",
+    "Status != passing",
+    "CheckID == disk",
+    "service in CheckID",
+    "Notes contains note",
+    "ServiceName == web",
+    "ServiceID != \"\"",
+    "v1 in ServiceTags",
+    "Type == ttl",
+];
+
 /// Calls that are invalid or unusual, one on each line.
 const ODD_CALLS: &str = include_str!("odd_calls.txt");
 
@@ -135,6 +174,15 @@ pub(super) fn sequence(seed: u64, length: usize) -> Vec<Call> {
         calls.push(call);
     }
     calls
+}
+
+fn encoded(text: &str) -> String {
+    let encode = |letter: char| match letter {
+        ' ' => "+".to_owned(),
+        '"' | '`' | '[' | ']' => format!("%{:02X}", u32::from(letter)),
+        _ => letter.to_string(),
+    };
+    text.chars().map(encode).collect()
 }
 
 struct Generator {
@@ -404,6 +452,46 @@ impl Generator {
         self.put("catalog/deregister", &body)
     }
 
+    /// A comparison for the answer to this call. `None` if Consul 1.7 has no filter for it.
+    fn term(&mut self, path: &str) -> Option<String> {
+        let [node, instance, check] =
+            [NODE_TERMS, INSTANCE_TERMS, CHECK_TERMS].map(|all| self.pick(all));
+        // The selector is the last word after `in`, and otherwise the first.
+        let with = |prefix: &str, term: &str| match term.split_once(" in ") {
+            Some((value, selector)) => format!("{value} in {prefix}{selector}"),
+            None => format!("{prefix}{term}"),
+        };
+        let mut parts = path.split(['/', '?']);
+        let choices = match (parts.next()?, parts.next()?) {
+            ("catalog", "nodes") => vec![node.to_owned()],
+            ("catalog", "node") | ("agent", "services") => vec![instance.to_owned()],
+            ("catalog", "service") => vec![
+                node.replace("Meta", "NodeMeta"),
+                with("Service", instance).replace("ServiceService", "ServiceName"),
+            ],
+            ("health", "service") => {
+                vec![with("Node.", node), with("Service.", instance), with("Checks.", check)]
+            }
+            ("health", _) | ("agent", "checks") => vec![check.to_owned()],
+            _ => return None,
+        };
+        Some(self.rng.choose(&choices))
+    }
+
+    fn filter(&mut self, path: &str, depth: usize) -> Option<String> {
+        let shape = if depth == 0 { 0 } else { self.rng.below(6) };
+        if shape < 2 {
+            return self.term(path);
+        }
+        let (left, right) = (self.filter(path, depth - 1)?, self.filter(path, depth - 1)?);
+        Some(match shape {
+            2 => format!("not {left}"),
+            3 => format!("{left} and {right}"),
+            4 => format!("{left} or {right}"),
+            _ => format!("({left}) and not ({right})"),
+        })
+    }
+
     fn read_catalog(&mut self) -> Call {
         const META: &[&str] = &["node-meta=rack:2", "node-meta=os:linux"];
         let service = self.pick(SERVICES);
@@ -427,7 +515,12 @@ impl Generator {
                 &[passing, passing, "tag=v1", "tag=v2", "node-meta=rack:1"],
             ),
         };
-        let call = self.get(path);
+        let mut call = self.get(path);
+        if self.rng.one_in(2)
+            && let Some(filter) = self.filter(&call.path.clone(), 2)
+        {
+            call = call.with_option(&format!("filter={}", encoded(&filter)));
+        }
         self.options(call, 5, options)
     }
 }

@@ -8,7 +8,8 @@ use crate::consul::Answer;
 /// The index of other reads also moves with related data, such as the node of a check or an instance that a filter hides.
 /// This only wakes a query early.
 fn has_exact_index(path: &str) -> bool {
-    let is_filtered = ["passing", "tag=", "node-meta="].iter().any(|option| path.contains(option));
+    let is_filtered =
+        ["passing", "tag=", "node-meta=", "filter="].iter().any(|option| path.contains(option));
     !is_filtered
         && ["kv/", "session/", "health/service/"].iter().any(|prefix| path.starts_with(prefix))
 }
@@ -39,7 +40,11 @@ impl Reading {
         {
             ensure!(new > old, "another result has a higher index\n  {old} for both");
         }
+        // An empty list moves with all entries. In Consul, it only does so while it has no recent deletion.
+        let is_empty_list =
+            self.reference.status == 404 && (path.contains("recurse") || path.contains("keys"));
         if has_exact_index(path)
+            && !is_empty_list
             && self.reference.index == earlier.reference.index
             && self.reference.json == earlier.reference.json
         {

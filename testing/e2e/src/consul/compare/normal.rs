@@ -28,8 +28,7 @@ pub(super) fn normalize(path: &str, answer: &Answer, sessions: &[String]) -> Val
     let endpoint = path.split('?').next().unwrap_or_default();
     match &mut body {
         found if endpoint == "agent/self" => {
-            *found =
-                json!(["Datacenter", "NodeName", "Version"].map(|name| &found["Config"][name]));
+            *found = json!(["Datacenter", "NodeName"].map(|name| &found["Config"][name]));
         }
         Value::String(address) if endpoint == "status/leader" => body = json!(is_address(address)),
         Value::Array(peers) if endpoint == "status/peers" => {

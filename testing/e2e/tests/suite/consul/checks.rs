@@ -46,7 +46,7 @@ fn expect(client: &mut Client, name: &str, status: &str, text: &str) -> Result<V
     Ok(last)
 }
 
-fn restart_all(site: &mut Site, change: impl Fn(&mut Settings)) -> Result<()> {
+pub(super) fn restart_all(site: &mut Site, change: impl Fn(&mut Settings)) -> Result<()> {
     for server in &mut site.cluster.servers {
         server.kill()?;
         change(&mut server.settings);
@@ -174,6 +174,12 @@ fn tls_verifies_the_server_and_presents_no_certificate() -> Result<()> {
             "critical",
             "certificate",
             json!({"GRPC": open, "GRPCUseTLS": true, "TLSServerName": "other"}),
+        ),
+        ("passing", "Success", json!({"TCP": open, "TCPUseTLS": true})),
+        (
+            "critical",
+            "certificate",
+            json!({"TCP": open, "TCPUseTLS": true, "TLSServerName": "other"}),
         ),
         ("critical", "", json!({"GRPC": open})),
         ("critical", "", json!({"HTTP": format!("https://{strict}/version")})),
@@ -391,4 +397,65 @@ fn a_failover_reports_missing_privileges_and_removes_no_instance() -> Result<()>
         standby.client(0).read("health/checks/failing").ok().filter(|found| *found == json!([]))
     })?;
     expect(&mut standby.client(0), "healthy", "passing", "200").map(drop)
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn the_fields_of_later_versions_of_consul_have_their_effects() -> Result<()> {
+    let site = Site::start(1, &[FAST])?;
+    allow(&site, "127.0.0.1")?;
+    let service = Service::start("127.0.0.1:0")?;
+    let client = &mut site.client(0);
+    register(client, "moved", &json!({"HTTP": service.url("302?/200"), "DisableRedirects": true}))?;
+    expect(client, "moved", "critical", "302 Why")?;
+    register(client, "short", &json!({"HTTP": service.url("200"), "OutputMaxSize": 8}))?;
+    ensure!(expect(client, "short", "passing", "")?["Output"] == "HTTP GET");
+
+    let url = service.url("health");
+    register(
+        client,
+        "patient",
+        &json!({"HTTP": url, "FailuresBeforeWarning": 2, "FailuresBeforeCritical": 1_000_000}),
+    )?;
+    register(
+        client,
+        "strict",
+        &json!({"HTTP": url, "FailuresBeforeWarning": 1, "FailuresBeforeCritical": 3}),
+    )?;
+    for name in ["patient", "strict"] {
+        expect(client, name, "passing", "")?;
+    }
+    service.set_health(500);
+    expect(client, "strict", "critical", "500")?;
+    expect(client, "patient", "warning", "500").map(drop)
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn callers_that_share_a_node_replace_and_remove_the_same_instance() -> Result<()> {
+    let site = Site::start(1, &[FAST])?;
+    site.run("keyspace create shop --shared-consul-node --check-networks=127.0.0.0/8")?;
+    let service = Service::start("127.0.0.3:0")?;
+    let call_from = |source: &str, path: &str, body: &str| {
+        let url = format!("http://{}/v1/agent/service/{path}", site.listeners[0].http);
+        let options = ["-sS", "--fail-with-body", "--noproxy", "*", "-XPUT", "--interface", source];
+        shell::output(std::process::Command::new("curl").args(options).args([&url, "-d", body]))
+    };
+    let check =
+        json!({"TCP": format!("localhost:{}", service.address.port()), "Interval": "200ms"});
+    let body = json!({"Name": "app", "ID": "app-1", "Check": check}).to_string();
+    for source in ["127.0.0.2", "127.0.0.3"] {
+        call_from(source, "register?dc=shop", &body)?;
+        call_from(source, "register", r#"{"Name": "app", "ID": "app-1"}"#)?;
+    }
+    let client = &mut site.client(0);
+    expect(client, "app?dc=shop", "passing", "")?;
+    let found = client.read("catalog/service/app?dc=shop")?;
+    ensure!(found[0]["ServiceAddress"] == "127.0.0.3" && found[1].is_null(), "{found}");
+    client.write("session/create?dc=shop", json!({"Checks": ["service:app-1"]}))?;
+    call_from("127.0.0.4", "deregister/app-1?dc=shop", "")?;
+    ensure!(client.read("catalog/service/app?dc=shop")? == json!([]));
+    // The other keyspace tells its callers apart.
+    ensure!(client.read("catalog/service/app")?[1]["Node"] == "127.0.0.3");
+    Ok(())
 }

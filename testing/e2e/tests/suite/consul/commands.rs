@@ -27,7 +27,7 @@ fn instances_are_registered_replaced_and_removed_in_a_split_keyspace() {
         let register = "register web --address=::1 --port=80 --node=box";
         service(&format!("{register} --tag=a --meta=k=v=w --http=/up --tcp --grpc=/Cart"))?;
         service("register Web --address=10.0.0.2 --port=80 --tag=b")?;
-        prints(|| service("list"), "TAGS Web 1 0 1 a,b")?;
+        prints(|| service("list"), "UNCHECKED TAGS Web 1 0 1 1 a,b")?;
         for target in ["http://[::1]:80/up", "[::1]:80", "[::1]:80/Cart"] {
             prints(|| service("show web -w json"), &format!(r#""target":"{target}""#))?;
         }

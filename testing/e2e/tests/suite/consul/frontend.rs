@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use e2e::advice::Advice;
 use e2e::consul::{Answer, Client, ROOT_TOKEN, Site};
 use e2e::server::{http_get, wait_for};
 use e2e::shell::{self, TIMEOUT, check};
@@ -360,4 +361,62 @@ fn an_answer_counts_for_its_client_until_it_is_read() {
         ensure!(charged > Some(20_000_000), "{charged:?}");
         client.receive()?.success().map(drop)
     })());
+}
+
+fn put_all(client: &mut Client, keys: impl Iterator<Item = String>) -> Result<()> {
+    let operations: Vec<_> = keys.map(|key| json!({"KV": {"Verb": "set", "Key": key}})).collect();
+    operations.chunks(64).try_for_each(|some| client.write("txn", json!(some)).map(drop))
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn the_limit_of_a_list_concerns_its_answer_and_the_status_warns_at_half_of_it() -> Result<()> {
+    let site = Site::start(1, &["--limit=consul.listed_keys_max=200"])?;
+    site.run("range split --yes /consul/kv/vault/5")?;
+    let client = &mut site.client(0);
+    put_all(client, (0..5_000).map(|number| format!("vault/{}/{number}", number % 80)))?;
+    ensure!(client.read("kv/?keys&separator=/")? == json!(["vault/"]));
+    ensure!(client.read("kv/vault/?keys&separator=/")?.as_array().map(Vec::len) == Some(80));
+
+    // No client has to read a directory for this warning.
+    let endpoint = site.cluster.endpoints();
+    put_all(client, (0..101).map(|number| format!("vault/flat/{number}")))?;
+    let advice = Advice::wait(&endpoint, "discovery", "/consul/kv/vault/flat/ has 101 names")?;
+    client.delete("kv/vault/flat/0")?.success()?;
+    advice.wait_for_end()?;
+
+    for path in ["kv/vault/?recurse", "kv/vault/?keys"] {
+        refused(client.get(path), 413, "?keys&separator=/")?;
+    }
+    put_all(client, (0..150).map(|number| format!("app/{}/{number}", number % 10)))?;
+    client.read("kv/app/?recurse")?;
+    let advice = Advice::wait(&endpoint, "discovery", "reads /consul/kv/app/ in one answer")?;
+    client.delete("kv/app/?recurse")?.success()?;
+    client.get("kv/app/?recurse")?;
+    advice.wait_for_end()
+}
+
+/// Spring depends on this.
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn only_an_empty_list_wakes_for_any_entry() -> Result<()> {
+    let site = Site::start(1, &[])?;
+    let [mut writer, mut empty, mut full] = [0; 3].map(|node| site.client(node));
+    writer.write("kv/config/other/a", "v")?;
+    let path = "kv/config/application/?recurse";
+    let before = block(&mut empty, path)?;
+    block(&mut full, "kv/config/other/?recurse")?;
+    writer.write(REGISTER, json!({"Name": "web"}))?;
+    wait_for_waiters(&site, 0, 2)?;
+    ensure!(writer.get(path)?.index == Some(before));
+
+    writer.write("kv/config/app/c", "v")?;
+    let woken = empty.receive()?;
+    ensure!(woken.status == 404 && woken.index > Some(before), "{woken:?}");
+    ensure!(empty.get(&format!("{path}&index={before}&wait=10m"))?.index == woken.index);
+    block(&mut empty, path)?;
+    wait_for_waiters(&site, 0, 2)?;
+    writer.write("kv/config/application/d", "v")?;
+    ensure!(empty.receive()?.json[0]["Key"] == "config/application/d");
+    wait_for_waiters(&site, 0, 1)
 }

@@ -5,4 +5,5 @@ mod checks;
 mod commands;
 mod dns;
 mod frontend;
+mod platforms;
 mod programs;

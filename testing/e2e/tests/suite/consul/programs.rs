@@ -1,6 +1,6 @@
 //! Unmodified programs that were written for Consul keep working while the node that they use is killed.
 //!
-//! The module `patroni` has one more.
+//! The modules `platforms` and `patroni` have more.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -13,23 +13,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, ensure};
-use e2e::consul::{Balanced, Client, free_address, spawn, start_haproxy};
+use e2e::consul::{Balanced, Client, Site, free_address, spawn, start_haproxy};
+use e2e::follow::eventually;
+use e2e::network::{Cut, in_own_network, mark};
 use e2e::server::wait_for;
 use e2e::shell::{Running, TIMEOUT, check, output, refused};
 use e2e::tools::packaged;
 use serde_json::json;
 
-/// Runs a test with a cluster and a directory. If it fails, prints the logs in this directory.
+/// Runs a test with a cluster and a directory.
 fn with_cluster(test: impl FnOnce(&mut Balanced, &Path) -> Result<()>) {
-    let directory = tempfile::tempdir().unwrap();
-    let outcome = Balanced::start().and_then(|mut cluster| test(&mut cluster, directory.path()));
-    for entry in fs::read_dir(directory.path()).unwrap() {
-        let path = entry.unwrap().path();
+    check(with_logs(|directory| test(&mut Balanced::start()?, directory)));
+}
+
+/// Runs a test with a directory. If it fails, prints the logs in this directory.
+pub(super) fn with_logs(test: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let outcome = test(directory.path());
+    for entry in fs::read_dir(directory.path())? {
+        let path = entry?.path();
         if outcome.is_err() && path.extension().is_some_and(|extension| extension == "log") {
-            println!("{}:\n{}", path.display(), fs::read_to_string(&path).unwrap());
+            println!("{}:\n{}", path.display(), fs::read_to_string(&path)?);
         }
     }
-    check(outcome);
+    outcome
 }
 
 /// An instance of the service `web`, which answers with its name.
@@ -274,4 +281,91 @@ fn consul_lock_excludes() {
 #[ignore = "night: needs Consul and HAProxy"]
 fn consul_lock_works_as_a_semaphore() {
     lock_admits(2);
+}
+
+#[test]
+#[ignore = "night, alone: needs root and Consul, and a stalled holder would overstay its lock"]
+fn consul_lock_on_a_node_that_is_cut_off_ends_before_the_next_holder_begins() {
+    in_own_network(|| {
+        let mut site = Site::start(3, &[])?;
+        super::checks::restart_all(&mut site, mark)?;
+        with_logs(|directory| {
+            let lock = |node: usize, script: &str| {
+                let mut command = Command::new(packaged("consul", "consul")?);
+                let address = format!("-http-addr={}", site.listeners[node].http);
+                command.current_dir(directory).args(["lock", &address, "job", script]);
+                spawn(&mut command, &directory.join(format!("{node}.log")))
+            };
+            let appears =
+                |name| wait_for(name, TIMEOUT, || directory.join(name).exists().then_some(()));
+            let _first = lock(
+                0,
+                "trap 'rm first.holds' TERM; touch first.holds; while [ -e first.holds ]; do sleep 0.1; done",
+            )?;
+            appears("first.holds")?;
+            let _second =
+                lock(1, "if [ -e first.holds ]; then touch overlap; fi; touch second.ran")?;
+
+            let settings = |node: usize| &site.cluster.servers[node].settings;
+            let cuts = [1, 2].map(|other| Cut::link(settings(0), settings(other)));
+            let began = std::time::Instant::now();
+            wait_for("the first command ends", TIMEOUT, || {
+                (!directory.join("first.holds").exists()).then_some(())
+            })?;
+            println!("the first command has ended after {:?}", began.elapsed());
+            let refusal = site.client(0).put("kv/other", "v")?;
+            ensure!(refusal.text.contains("does not reach the quorum"), "{refusal:?}");
+            site.client(0).read("kv/job/.lock?stale")?;
+            appears("second.ran")?;
+            println!("the second has begun after {:?}", began.elapsed());
+            ensure!(!directory.join("overlap").exists(), "two commands have run at once");
+            drop(cuts);
+            eventually("the node serves again", || site.client(0).write("kv/other", "v")).map(drop)
+        })
+    });
+}
+
+/// The configuration of the guide. dnsmasq stands in for the name server of the site.
+#[test]
+#[ignore = "night: needs root, unbound and dnsmasq"]
+fn unbound_gets_all_instances_and_resolves_their_host_names() {
+    in_own_network(|| {
+        let site = Site::start(1, &["--dns-truncate"])?;
+        site.run("keyspace update default --publish-dns")?;
+        let register = |service| site.client(0).write("agent/service/register", service);
+        for number in 1..=40 {
+            register(
+                json!({"Name": "web", "ID": number.to_string(), "Address": format!("10.0.0.{number}"), "Port": 80}),
+            )?;
+        }
+        register(json!({"Name": "db", "Address": "db.example.com"}))?;
+        let guide = include_str!("../../../../../docs/guides/discovery.md");
+        let recipe = guide.split("```unbound\n").nth(1).and_then(|rest| rest.split("```").next());
+        let own = format!("127.0.0.1@{}", site.listeners[0].dns.port());
+        let recipe = recipe
+            .context("no recipe")?
+            .replace("10.0.0.1@8600", &own)
+            .replace("10.0.0.2@8600", &own);
+        with_logs(|directory| {
+            let mut dnsmasq = Command::new("/usr/sbin/dnsmasq");
+            let options = "--no-daemon --conf-file=/dev/null --no-resolv --port=5353 --host-record=db.example.com,10.9.9.9";
+            let _dnsmasq = spawn(dnsmasq.args(options.split(' ')), &directory.join("dnsmasq.log"))?;
+            let local = "server:\n username: \"\"\n chroot: \"\"\n pidfile: \"\"\n use-syslog: no\n do-not-query-localhost: no\n";
+            let file = directory.join("unbound.conf");
+            fs::write(&file, recipe.replace("10.0.0.53", "127.0.0.1@5353") + local)?;
+            let mut unbound = Command::new("/usr/sbin/unbound");
+            let _unbound =
+                spawn(unbound.args(["-d", "-c"]).arg(file), &directory.join("unbound.log"))?;
+            eventually("the answers", || {
+                let dig = |name, kind| {
+                    output(Command::new("dig").args(["@127.0.0.1", "+short", name, kind]))
+                };
+                let targets = dig("web.service.consul", "SRV")?;
+                ensure!(targets.lines().count() == 40, "{targets}");
+                let address = dig("db.service.consul", "A")?;
+                ensure!(address == "db.example.com.\n10.9.9.9", "{address}");
+                Ok(())
+            })
+        })
+    });
 }

@@ -1,6 +1,6 @@
 //! Helm accepts the chart, and a real API server accepts its objects. The module `pods` runs them.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use e2e::certificates::Files;
 use e2e::cluster::Cluster;
 use e2e::pods::chart::{CHART, NAMESPACE, Objects, helm, items, text};
@@ -15,12 +15,16 @@ const OWN_SECRETS: &str = "--set cluster.existingSecret=a,auth.existingSecret=b,
     --set tls.requireClientCertificates=true,spread.localityFromPodLabel=true,podLabels.team=a \
     --set backup.url=s3://bucket,backup.credentialsSecret=e,backup.encryptionKeySecret=f";
 const OPEN: &str = "--set tls.enabled=false,auth.enabled=false,spread.onePodPerMachine=false";
+const CONVENTIONS: &str = "--set global.imageRegistry=registry.example,global.imagePullSecrets={pull},commonLabels.team=a \
+    --set image.digest=sha256:0000000000000000000000000000000000000000000000000000000000000000,fullnameOverride=all-quorate \
+    --set-json affinity={\"nodeAffinity\":{\"requiredDuringSchedulingIgnoredDuringExecution\":{\"nodeSelectorTerms\":[{}]}}} \
+    --set networkPolicy.enabled=true,discovery.http=true,discovery.dns=true,service.keyspacePorts={2479}";
 const OPERATORS: &str = "--set tls.issuerRef.name=ca,monitoring.serviceMonitor=true,monitoring.alerts=true,monitoring.labels.a=b";
 
 #[test]
 #[ignore = "ci: needs Helm"]
 fn the_chart_is_valid_and_refuses_wrong_values() -> Result<()> {
-    for options in ["", OWN_SECRETS, OPEN, OPERATORS] {
+    for options in ["", OWN_SECRETS, OPEN, CONVENTIONS, OPERATORS] {
         output(&mut helm(&format!("lint --strict CHART {options}"))?)?;
     }
     for (value, reason) in [
@@ -44,6 +48,78 @@ fn the_chart_is_valid_and_refuses_wrong_values() -> Result<()> {
 
 #[test]
 #[ignore = "ci: needs Helm"]
+fn the_usual_values_of_charts_have_their_effects() -> Result<()> {
+    let objects = Objects::render(CONVENTIONS)?;
+    for object in &objects.0 {
+        let metadata = &object["metadata"];
+        ensure!(
+            text(&metadata["name"]).starts_with("all-quorate") && metadata["labels"]["team"] == "a",
+            "{metadata}"
+        );
+    }
+    let pod = &objects.get("StatefulSet", "all-quorate")?["spec"]["template"];
+    ensure!(pod["metadata"]["labels"]["team"] == "a");
+    let spec = &pod["spec"];
+    ensure!(text(&spec["containers"][0]["image"]).starts_with("registry.example/quorate@sha256:0"));
+    ensure!(spec["imagePullSecrets"] == json!([{"name": "pull"}]));
+    ensure!(
+        spec["affinity"]["nodeAffinity"].is_object()
+            && spec["affinity"]["podAntiAffinity"].is_object()
+    );
+
+    // Only the pods themselves reach the port for peers, and clients reach each port of the Service.
+    let rules = &objects.get("NetworkPolicy", "all-quorate")?["spec"]["ingress"];
+    ensure!(
+        rules[0]["from"][0]["podSelector"]["matchLabels"]["app.kubernetes.io/name"] == "quorate"
+    );
+    let ports = |rule: &serde_json::Value| {
+        items(&rule["ports"]).map(|one| one["port"].clone()).collect::<Vec<_>>()
+    };
+    ensure!(json!(ports(&rules[1])) == json!([2379, 2479, 8500, 8600, 8600]), "{rules}");
+    ensure!(json!(ports(&rules[2])) == json!([2381]), "{rules}");
+    Ok(())
+}
+
+/// Writes the parent chart of the guide, and adds ours to it. Returns its directory.
+fn parent_chart(files: &Files) -> Result<String> {
+    let guide = include_str!("../../../../../docs/guides/helm.md");
+    let directory = files.path("gateway");
+    std::fs::create_dir_all(directory.join("templates"))?;
+    for block in guide.split("```yaml\n# gateway/").skip(1) {
+        let (name, rest) = block.split_once('\n').context("no name")?;
+        let content = rest.split("```").next().unwrap_or_default();
+        std::fs::write(
+            directory.join(name),
+            content.replace("../quorate/packaging/helm/quorate", CHART),
+        )?;
+    }
+    let directory = directory.display().to_string();
+    output(
+        helm(&format!("dependency build --skip-refresh {directory}"))?
+            .env("HOME", files.path("home")),
+    )?;
+    Ok(directory)
+}
+
+#[test]
+#[ignore = "ci: needs Helm"]
+fn a_parent_chart_can_switch_ours_on_and_off() -> Result<()> {
+    let files = Files::new()?;
+    let parent = parent_chart(&files)?;
+    for is_enabled in [true, false] {
+        let line = format!(
+            "template shop {parent} --set quorate.enabled={is_enabled},quorate.monitoring.alerts=true"
+        );
+        let rendered = output(&mut helm(&line)?)?;
+        for text in ["kind: StatefulSet", "QuorateNoQuorum", "http://shop-quorate.store.svc:2379"] {
+            ensure!(rendered.contains(text) == is_enabled, "{text}: {rendered}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "ci: needs Helm"]
 fn a_release_has_all_alerts_for_its_own_pods() -> Result<()> {
     let objects = Objects::render(OPERATORS)?;
     let groups = &objects.get("PrometheusRule", "quorate")?["spec"]["groups"];
@@ -59,7 +135,7 @@ fn a_release_has_all_alerts_for_its_own_pods() -> Result<()> {
     }
     let labels = &objects.get("Service", "quorate-peers")?["metadata"]["labels"];
     let monitor = &objects.get("ServiceMonitor", "quorate")?["spec"];
-    ensure!(labels[text(&monitor["jobLabel"])] == "quorate");
+    ensure!(monitor["endpoints"][0]["relabelings"][0]["replacement"] == "quorate");
     ensure!(monitor["endpoints"][1]["relabelings"][0]["replacement"] == "quorate-keyspaces");
     ensure!(
         monitor["selector"]["matchLabels"]
@@ -93,9 +169,12 @@ fn an_api_server_accepts_the_release_and_its_pods() {
             json(output(&mut server.curl(&format!("/{group}/v1/namespaces/{NAMESPACE}/{path}"))))
         };
 
-        for (release, options) in
-            [("quorate", ""), ("own-quorate", OWN_SECRETS), ("open-quorate", OPEN)]
-        {
+        for (release, options) in [
+            ("quorate", ""),
+            ("own-quorate", OWN_SECRETS),
+            ("open-quorate", OPEN),
+            ("all-quorate", CONVENTIONS),
+        ] {
             println!("{}", run(&format!("install {release} CHART {options}"))?);
             // The API server checks more in a pod than in its template, including the policy of the namespace.
             let mut pod =
@@ -106,6 +185,14 @@ fn an_api_server_accepts_the_release_and_its_pods() {
                 items(&pod["spec"]["volumes"]).cloned().chain([claim]).collect();
             server.send("POST", &format!("/api/v1/namespaces/{NAMESPACE}/pods"), &pod)?;
         }
+
+        run(&format!("install shop {}", parent_chart(&files)?))?;
+        get("apis/networking.k8s.io", "networkpolicies/shop-quorate")?["spec"]
+            .as_object()
+            .context("no policy")?;
+        ensure!(get("apis/apps", "statefulsets/shop-quorate")?["spec"]["replicas"] == 3);
+        let endpoint = get("api", "configmaps/shop-gateway")?["data"]["endpoint"].take();
+        ensure!(endpoint == "http://shop-quorate.store.svc:2379", "{endpoint}");
 
         let secrets = || {
             let data = |name| Ok(get("api", &format!("secrets/quorate-{name}"))?["data"].take());

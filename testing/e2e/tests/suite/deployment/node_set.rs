@@ -4,8 +4,11 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use e2e::advice::Advice;
+use e2e::cluster::Cluster;
+use e2e::follow::eventually;
 use e2e::ports;
-use e2e::server::{http_get, wait_for};
+use e2e::server::{Settings, http_get, wait_for};
 use e2e::shell::{Running, TIMEOUT, refused, run};
 use e2e::tools::quorate;
 
@@ -54,5 +57,55 @@ fn nodes_found_a_cluster_and_replace_a_lost_directory_only_with_the_secret() -> 
     let _first = start(0, "secret")?;
     ensure!(as_root("get k")? == "k\nv");
     ensure!(fs::read(file("n0/identity"))? != identity);
+    Ok(())
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_new_cluster_with_the_backups_of_a_lost_one_waits_for_a_restore() -> Result<()> {
+    let store = tempfile::tempdir()?;
+    let option = format!("--backup-url=file://{}", store.path().display());
+    let program = quorate()?.with(&[&option]);
+    let lost = Cluster::start(&program, 1)?;
+    run(&lost.endpoints(), "put k kept; keyspace create shop; put k kept --keyspace=shop")?;
+    eventually("the backup has both keys", || {
+        let report = run(&lost.endpoints(), "backup verify")?;
+        ensure!(report.matches("1 key at").count() == 2, "{report}");
+        Ok(())
+    })?;
+    drop(lost);
+
+    let mut cluster = Cluster::spawn_with(&program, 3, |_| {})?;
+    let endpoints = cluster.endpoints();
+    let waits = |cluster: &Cluster| {
+        for server in &cluster.servers {
+            let Settings { client_port, .. } = server.settings;
+            eventually("the node waits", || {
+                refused(http_get(client_port, "/readyz?verbose", TIMEOUT), "backup restore")
+            })?;
+        }
+        refused(
+            run(&endpoints, "get k --command-timeout=3s"),
+            "waits for `quorate backup restore",
+        )?;
+        Advice::wait(&endpoints, "awaits_restore", "the backups of another cluster")
+    };
+    waits(&cluster)?;
+    // Neither a restart nor a part of the restore ends the wait.
+    run(&endpoints, &format!("backup restore shop --from file://{}", store.path().display()))?;
+    for server in &mut cluster.servers {
+        server.kill()?;
+        server.restart()?;
+    }
+    waits(&cluster)?.follow("backup restore", &["--yes"])?;
+    cluster.wait_ready()?;
+    for line in ["get k", "get k --keyspace=shop"] {
+        ensure!(run(&endpoints, line)? == "k\nkept");
+    }
+    eventually("the new backup", || run(&endpoints, "backup verify"))?;
+
+    let unrelated = Cluster::spawn_with(&program, 1, |_| {})?;
+    Advice::wait(&unrelated.endpoints(), "awaits_restore", "")?.follow("backup enable", &[])?;
+    ensure!(run(&unrelated.endpoints(), "get k")?.is_empty());
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! The pods of the Helm chart form a cluster and repair it, with TLS and a password. [`e2e::pods`] stands in for Kubernetes.
 
 use std::collections::BTreeMap;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use client::{Client, Get, Put};
@@ -8,7 +9,7 @@ use e2e::network::{call, in_own_network};
 use e2e::pods::chart::{items, text};
 use e2e::pods::{GATEWAY, StatefulSet};
 use e2e::seaweed::Seaweed;
-use e2e::shell::{json, refused};
+use e2e::shell::{json, output, refused};
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -296,28 +297,67 @@ fn the_backups_of_the_values_survive_the_loss_of_all_volumes() {
         set.set_secret("s3", "credentials", &std::fs::read_to_string(store.credentials_file())?);
         set.set_secret("key", "key", &"7".repeat(64));
         set.start(&[0, 1, 2])?;
+        // The store may have the backups of a lost cluster.
+        set.wait_until(|set| refused(set.exec(0, "status"), "cannot look for earlier backups"))?;
+        refused(set.readiness(0), "waits for")?;
+        set.forward(&format!("{GATEWAY}:9000"), watch::channel(vec![address.to_owned()]).1)?;
         settle(&mut set, 3)?;
         for line in ["put k kept", "keyspace create shop --anonymous", "put k kept --keyspace=shop"]
         {
             set.exec(0, line)?;
         }
-
-        let problem = "cannot enable the backups";
-        set.wait_until(|set| refused(set.exec(0, "status"), problem))?;
-        set.forward(&format!("{GATEWAY}:9000"), watch::channel(vec![address.to_owned()]).1)?;
         set.wait_until(|set| {
-            ensure!(!set.exec(0, "status")?.contains(problem));
-            set.exec(0, "backup verify")
+            let report = set.exec(0, "backup verify")?;
+            ensure!(report.matches("1 key at").count() == 2, "{report}");
+            Ok(())
         })?;
         let status = set.exec(0, "backup status")?;
         ensure!(status.contains("30d"), "{status}");
 
         (0..3).try_for_each(|number| set.lose_volume(number))?;
-        set.upgrade(&secrets)?;
+        set.start(&[0, 1, 2])?;
+        let all_wait = |set: &mut StatefulSet| {
+            (0..3)
+                .try_for_each(|number| set.wait_for_reason(number, "quorate backup restore --all"))
+        };
+        all_wait(&mut set)?;
+        set.lose_volume(2)?;
+        set.start(&[2])?;
+        all_wait(&mut set)?;
+        refused(set.exec(1, "get k --command-timeout=3s"), "waits for")?;
+        let status = set.exec(0, "status").err().context("the status is fine")?.to_string();
+        let advice = status.split('`').find_map(|text| text.strip_prefix("quorate backup restore"));
+        let arguments = advice.with_context(|| status.clone())?.replace('\'', "");
+        set.exec(0, &format!("backup restore{arguments} --yes"))?;
+        settle(&mut set, 3)?;
+        check_keys(&mut set, &[0, 1, 2])
+    });
+}
+
+#[test]
+#[ignore = "night: needs root and Helm"]
+fn the_values_for_discovery_open_its_ports() {
+    in_own_network(|| {
+        let values = "discovery.http=true,discovery.dns=true,discovery.dnsTruncate=true,tls.enabled=false,auth.existingSecret=a,auth.existingSecretKey=b";
+        let mut set = StatefulSet::install(&format!("{OPTIONS} --set {values}"))?;
+        set.set_secret("a", "b", "secret");
         set.start(&[0, 1, 2])?;
         settle(&mut set, 3)?;
-        let files = "--credentials /etc/quorate/backup-store/credentials --encryption-key /etc/quorate/backup-key/key";
-        set.exec(0, &format!("backup restore --all --replace --yes --from {url} {files}"))?;
-        check_keys(&mut set, &[0, 1, 2])
+        set.exec(0, "keyspace update default --publish-dns")?;
+        let mut client = e2e::consul::Client::new(format!("{}:8500", set.address(1)).parse()?)
+            .with_token("root:secret");
+        client.write("agent/service/register", r#"{"Name": "web"}"#)?;
+        set.wait_until(|set| {
+            let server = format!("@{}", set.address(2));
+            let found = output(Command::new("dig").args([
+                &server,
+                "-p",
+                "8600",
+                "+short",
+                "web.service.consul",
+            ]))?;
+            ensure!(found == GATEWAY, "{found}");
+            Ok(())
+        })
     });
 }

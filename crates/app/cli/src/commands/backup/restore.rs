@@ -369,7 +369,7 @@ impl RestoreArgs {
         print(&report.restored_all(), *style)?;
         if !is_backed_up {
             eprintln!(
-                "This cluster has no backup yet: run `quorate backup enable URL`. It can use the same URL"
+                "This cluster has no backup yet: run `quorate backup enable URL`, unless its nodes have --backup-url. It can use the same URL"
             );
         }
         report.check(

@@ -195,6 +195,7 @@ impl RegisterArgs {
             query: "",
             body: &body.to_string().into(),
             caller: self.node(),
+            shares_node: false,
         };
         let call = wire::parse(request, &Limits::default()).map_err(Exit::bad_args)?.call;
         let Call::AgentChange(Change { node, action: Action::Register(mut registration) }) = call
@@ -202,7 +203,7 @@ impl RegisterArgs {
             unreachable!("the path is that of a registration");
         };
         registration.replaces_checks = true;
-        if node.parse::<IpAddr>().is_err() {
+        if !discovery::records::needs_no_record(&node) {
             registration.node = Some(Node { address: self.address.clone(), ..Node::default() });
             registration.keeps_node = true;
         }

@@ -240,6 +240,7 @@ impl Entry {
             publish_dns: changed(wanted.publish_dns, present.publish_dns),
             check_networks: changed(wanted.check_networks.clone(), present.check_networks),
             commit_wait: changed(wanted.commit_wait, present.commit_wait),
+            shared_consul_node: changed(wanted.shared_consul_node, present.shared_consul_node),
             auto_compaction: changed(wanted.auto_compaction.clone(), present.auto_compaction),
         };
         update.settings = changed(Some(settings), Some(pb::KeyspaceSettings::default()));
