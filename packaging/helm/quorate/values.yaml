@@ -27,7 +27,7 @@ image:
 # The volume of each pod. Kubernetes does not allow changes after the installation.
 storage:
   size: 20Gi
-  # The default is global.defaultStorageClass or global.storageClass, and then that of Kubernetes.
+  # The default is global.defaultStorageClass or global.storageClass, and then that of Kubernetes. "-" is no class.
   className: ""
 
 # A node sizes its caches by the limit for memory.

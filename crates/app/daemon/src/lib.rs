@@ -22,6 +22,7 @@ mod flags;
 pub mod fuzzing;
 mod ignored;
 mod log;
+mod restore_wait;
 mod run;
 mod settings;
 mod signals;

@@ -13,9 +13,10 @@ use server::{Server, ServerConfig, Sockets};
 use super::console::{self, is_local};
 use super::log::audit::AuditFile;
 use super::log::{self, Repeats};
+use super::restore_wait::RestoreGate;
 use super::signals::Signals;
 use super::traces::Export;
-use super::unattended::{self, RestoreWait, Waiting};
+use super::unattended::{self, Waiting};
 use super::{StartConfig, corrupt_check, systemd};
 use crate::error::{DaemonError, Result};
 
@@ -105,8 +106,7 @@ impl Process<'_> {
         // Bind before the node starts, so that an address that is in use does not leave a new cluster behind.
         let sockets = Sockets::bind(server_config)?;
         let waiting = Waiting::start(config, &sockets)?;
-        let restore_wait = RestoreWait::begin(config)?;
-        let restore_wait = restore_wait.as_ref();
+        let restore_gate = &RestoreGate::new(config)?;
         let before = node_config.has_data().then(|| node_config.clone());
         self.runtime.spawn(self.repeats.clone().report_regularly());
         if node_config.set.is_some() {
@@ -115,16 +115,17 @@ impl Process<'_> {
             result?;
             waiting.because(unattended::STARTING);
         }
+        restore_gate.check_membership(node_config)?;
         let node = Node::start(node_config)?;
         let was_member = Cell::new(false);
         let mut server = None;
         let outcome = {
             let mut end = pin!(wait_for_end(&node, &mut self.signals));
-            let ready = wait_until_ready(config, &node, root_hash, restore_wait, waiting, &mut end);
+            let ready = wait_until_ready(config, &node, root_hash, restore_gate, waiting, &mut end);
             self.runtime.block_on(ready).unwrap_or_else(|| {
                 let started = Server::serve(sockets, server_config.clone(), node.handle().clone());
                 server = Some(started?);
-                self.runtime.block_on(serve(config, &node, before, restore_wait, end, &was_member))
+                self.runtime.block_on(serve(config, &node, before, restore_gate, end, &was_member))
             })
         };
         if matches!(outcome, Ok(Outcome::Stopped)) {
@@ -199,7 +200,7 @@ async fn wait_until_ready(
     config: &StartConfig,
     node: &Node,
     root_hash: Option<String>,
-    restore_wait: Option<&RestoreWait>,
+    restore_gate: &RestoreGate,
     waiting: Waiting,
     end: impl Future<Output = Result<Outcome>>,
 ) -> Option<Result<Outcome>> {
@@ -212,9 +213,7 @@ async fn wait_until_ready(
         if let Some(hash) = &root_hash {
             unattended::enable_authentication(node.handle(), hash, &waiting).await;
         }
-        if let Some(wait) = restore_wait {
-            wait.prepare(node.handle()).await;
-        }
+        restore_gate.prepare(node.handle());
         Ok(())
     };
     tokio::select! {
@@ -250,16 +249,14 @@ async fn serve(
     config: &StartConfig,
     node: &Node,
     before: Option<node::Config>,
-    restore_wait: Option<&RestoreWait>,
+    restore_gate: &RestoreGate,
     end: impl Future<Output = Result<Outcome>>,
     was_member: &Cell<bool>,
 ) -> Result<Outcome> {
     console::announce(config);
     let handle = node.handle();
     let backups = async {
-        if let Some(wait) = restore_wait {
-            wait.run(handle).await;
-        }
+        restore_gate.run(handle).await;
         if let Some(backups) = config.backups.clone() {
             backups.enable(handle.clone()).await;
         }

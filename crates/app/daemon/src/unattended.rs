@@ -1,9 +1,7 @@
 //! The options with which nodes need no command of an operator: the node set, the password of `root`, and the target of backups.
 
 use std::cell::Cell;
-use std::fs::File;
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use admin::setup;
@@ -17,8 +15,7 @@ use crate::{Flags, StartConfig};
 
 /// The pauses after a failed attempt.
 const AUTHENTICATION_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(200));
-const IN_USE_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(200));
-const BACKUP_BACKOFF: Backoff = Backoff::constant(Duration::from_secs(5));
+pub(crate) const BACKUP_BACKOFF: Backoff = Backoff::constant(Duration::from_secs(5));
 
 /// How often the log repeats an unchanged reason for waiting.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
@@ -115,7 +112,7 @@ pub(crate) async fn enable_authentication(handle: &Handle, root_hash: &str, wait
 /// The target that the options name for the backups of the cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct BackupOptions {
-    location: BackupLocation,
+    pub(crate) location: BackupLocation,
     policy: BackupPolicy,
 }
 
@@ -168,7 +165,7 @@ impl BackupOptions {
     }
 
     /// The words with which a command in a shell names this target.
-    fn arguments(&self) -> String {
+    pub(crate) fn arguments(&self) -> String {
         let BackupLocation { url, credentials_file, key_file, .. } = &self.location;
         let quoted = |word: &str| {
             let is_plain = word.chars().all(|one| one.is_alphanumeric() || "/:._-".contains(one));
@@ -203,92 +200,5 @@ impl BackupOptions {
         })
         .await;
         handle.set_problems(ProblemKind::Backup, Vec::new());
-    }
-}
-
-/// Keeps a new cluster from serving an empty store in place of a lost one.
-///
-/// A node that starts without data, but with `--backup-url`, [awaits a restore](Handle::awaits_restore) until it has found that the store
-/// has no backups, or that its cluster [is in use](setup::is_in_use). A file in its data directory continues the wait after a restart.
-pub(crate) struct RestoreWait {
-    mark: PathBuf,
-    backups: BackupOptions,
-}
-
-impl RestoreWait {
-    const MARK: &str = "awaits-restore";
-
-    /// Returns the wait of this node, if it has one. The caller must not have given the data directory an owner yet.
-    pub(crate) fn begin(config: &StartConfig) -> Result<Option<Self>> {
-        let dir = &config.node.data_dir;
-        let mark = dir.join(Self::MARK);
-        let failed = |error| DaemonError::failed(format!("{}: {error}", mark.display()));
-        let Some(backups) = config.backups.clone() else {
-            // Without the option, the operator has decided to use the cluster as it is.
-            if mark.exists() {
-                std::fs::remove_file(&mark).map_err(failed)?;
-            }
-            return Ok(None);
-        };
-        if !config.node.has_data() {
-            let create = || {
-                std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-                File::create(&mark)?.sync_all()?;
-                File::open(dir)?.sync_all()
-            };
-            create().map_err(failed)?;
-        }
-        Ok(mark.exists().then_some(Self { mark, backups }))
-    }
-
-    /// Decides before the node serves any client.
-    pub(crate) async fn prepare(&self, handle: &Handle) {
-        handle.set_awaits_restore(!setup::is_in_use(handle).await.unwrap_or(false));
-    }
-
-    /// Returns when the node may serve `default`.
-    pub(crate) async fn run(&self, handle: &Handle) {
-        let in_use = async {
-            let is_in_use = async || setup::is_in_use(handle).await.ok().filter(|is| *is).ok_or(());
-            retry::forever(IN_USE_BACKOFF, is_in_use, |()| {}).await;
-        };
-        let has_no_backups = retry::forever(
-            BACKUP_BACKOFF,
-            async || self.check_store(handle).await,
-            |problem| handle.set_problems(ProblemKind::AwaitsRestore, vec![problem]),
-        );
-        tokio::select! {
-            biased;
-            () = in_use => {}
-            () = has_no_backups => {}
-        }
-        // If the file remains, the next start comes to the same result, or waits although it need not.
-        if let Err(error) = std::fs::remove_file(&self.mark) {
-            tracing::warn!(path = %self.mark.display(), %error, "cannot delete a file");
-        }
-        handle.set_awaits_restore(false);
-        handle.set_problems(ProblemKind::AwaitsRestore, Vec::new());
-    }
-
-    /// Succeeds if the store has no backups.
-    async fn check_store(&self, handle: &Handle) -> std::result::Result<(), Problem> {
-        let target = self.backups.arguments();
-        let (reason, remedy) = match setup::count_archives(handle, self.backups.location.clone()).await {
-            Ok(0) => return Ok(()),
-            Ok(_) => (
-                "its --backup-url has the backups of another cluster".to_owned(),
-                format!(
-                    "if this cluster replaces a lost one, run `quorate backup restore --all --replace --from {target}`. To use it \
-                     as it is, run `quorate backup enable {target}`"
-                ),
-            ),
-            Err(failure) => (
-                format!("it cannot look for earlier backups at its --backup-url: {}", failure.message),
-                "correct the store or the files. To use the cluster as it is, restart its nodes without --backup-url".to_owned(),
-            ),
-        };
-        let text =
-            format!("this new cluster does not serve the keyspace default, because {reason}");
-        Err(Problem::new(ProblemKind::AwaitsRestore, "", text, remedy))
     }
 }

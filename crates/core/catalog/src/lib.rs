@@ -102,7 +102,7 @@ pub use ranges::{
 pub use read::{Catalog, Counts, check_records};
 pub use relocation::{PeerAddress, Relocation};
 pub use safety::{Dependents, Margin, Sample, places};
-pub use settings::{DefaultQuota, Patience, Settings, SettingsChange};
+pub use settings::{DefaultQuota, Patience, RestoreWait, Settings, SettingsChange};
 pub use spans::{
     BOUNDARY_BYTES_MAX, BoundaryError, CLUSTER_RANGES_MAX, KEYSPACE_RANGES_MAX, PREFIX_RULES_MAX,
     PrefixRules, check_boundaries,

@@ -30,6 +30,22 @@ pub struct Settings {
     /// The automatic compaction of all keyspaces without one of their own.
     #[prost(message, required, tag = "10")]
     pub default_compaction: DefaultCompaction,
+    /// Whether the cluster waits for the restore of a lost one.
+    #[prost(enumeration = "RestoreWait", tag = "12")]
+    pub restore_wait: i32,
+}
+
+/// A cluster that is bootstrapped with the URL of a backup may replace a lost one, so it does not serve `default` at first.
+///
+/// The value only rises. So a slow initial member cannot begin a wait that has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+pub enum RestoreWait {
+    /// No initial member has begun a wait.
+    NotBegun = 0,
+    /// The nodes refuse the clients of `default`, and new keyspaces unless they are restored.
+    Running = 1,
+    /// The URL had no backups, all keyspaces are restored, or an administrator has decided to do without.
+    Ended = 2,
 }
 
 /// A new value of [`Settings::default_quota_bytes`].
@@ -95,6 +111,9 @@ pub struct SettingsChange {
     /// The new [`Counts::expected_nodes`](crate::Counts::expected_nodes), if it changes. 0 is the present number of nodes.
     #[prost(uint32, optional, tag = "11")]
     pub expected_nodes: Option<u32>,
+    /// Raises [`Settings::restore_wait`] to this value.
+    #[prost(enumeration = "RestoreWait", tag = "12")]
+    pub restore_wait: i32,
 }
 
 pub(crate) fn change(editor: &mut Editor<'_, '_>, change: SettingsChange) -> Result<(), Error> {
@@ -134,6 +153,11 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: SettingsChange) -> Res
             None => "the default for automatic compaction is that of each node".to_owned(),
             Some(mode) => format!("the default for automatic compaction is {mode}"),
         });
+    }
+    // This is no event: most waits end at once, and the others are a problem.
+    if change.restore_wait() > settings.restore_wait() {
+        settings.set_restore_wait(change.restore_wait());
+        store(editor.txn, &keys::SETTINGS, &settings)?;
     }
     if changes.is_empty() {
         return Ok(());

@@ -45,7 +45,7 @@ limits! {
     /// The comparisons in a filter.
     filter_terms_max = 32;
     /// The comparisons in a filter, times the size of the records that it examines.
-    filter_work_bytes_max = 1 << 30;
+    filter_work_bytes_max = 256 << 20;
     /// The length of the name or id of a node, a service, a check or a session.
     name_bytes_max = 512;
     /// The size of an instance or a node with its checks, apart from their outputs.

@@ -17,6 +17,9 @@ use crate::{Consistency, Error, Host, Limits, State, layout};
 /// The keys that one request reads.
 const PAGE_LEN: i64 = 2048;
 
+/// How often a list may begin.
+const LIST_ATTEMPTS_MAX: usize = 5;
+
 /// After a census, the next one waits this many times as long as it has taken, and at least [`CENSUS_PAUSE_MIN`].
 const CENSUS_PAUSE_FACTOR: u32 = 50;
 const CENSUS_PAUSE_MIN: Duration = Duration::from_secs(2);
@@ -69,8 +72,23 @@ pub(crate) struct Listing {
     pub(crate) last_change: i64,
 }
 
-/// Lists the keys with a prefix, each up to the first separator after that.
+/// Lists the keys with a prefix, each up to the first separator after that. Begins again if a compaction takes the revision of its pages.
 pub(crate) async fn list(
+    host: &impl Host,
+    prefix: &str,
+    separator: &str,
+    consistency: Consistency,
+) -> Result<Listing, Error> {
+    for _ in 1..LIST_ATTEMPTS_MAX {
+        match list_once(host, prefix, separator, consistency).await {
+            Err(error) if error.message == keyspace::Error::Compacted.to_string() => {}
+            result => return result,
+        }
+    }
+    list_once(host, prefix, separator, consistency).await
+}
+
+async fn list_once(
     host: &impl Host,
     prefix: &str,
     separator: &str,

@@ -5,8 +5,8 @@
 use api::{Failure, Passwords};
 use backup::Archive;
 use backup::store::Location;
-use catalog::{Backups, Catalog as _, DEFAULT_KEYSPACE, KeyspacePhase};
-use keyspace::{Code, Error, Permissions, Request};
+use catalog::{Catalog as _, DEFAULT_KEYSPACE, RestoreWait, SettingsChange};
+use keyspace::{Caller, Code, Command, Error, Permissions, Request};
 use node::Handle;
 use proto::etcdserverpb as pb;
 
@@ -70,25 +70,26 @@ pub async fn enable_authentication(catalog: &Handle, root_hash: &str) -> Result<
     }
 }
 
-/// Whether an administrator or a client has begun to use the cluster: it has a target for backups, or its `default` was written or
-/// replaced. A restore of all keyspaces replaces `default` last. This needs no quorum.
+/// Raises the cluster's wait for a restore to this step. Writes nothing if this node knows that it has got so far.
 ///
 /// # Errors
-/// If the catalog cannot be read.
-pub async fn is_in_use(catalog: &Handle) -> Result<bool, Failure> {
-    let view = catalog.view();
-    if Backups::of(&view)?.settings.target.is_some() {
-        return Ok(true);
+/// Those of the request.
+pub async fn advance_restore_wait(catalog: &Handle, step: RestoreWait) -> Result<(), Failure> {
+    if catalog.view().settings()?.restore_wait() < step {
+        let change = SettingsChange { restore_wait: step.into(), ..SettingsChange::default() };
+        catalog.execute_as(Command::new(Caller::Node, change.into())).await?;
     }
-    let Some(default) = view.keyspace_named(DEFAULT_KEYSPACE)? else { return Ok(false) };
-    if default.phase() != KeyspacePhase::Ready {
-        return Ok(false);
+    Ok(())
+}
+
+/// Ends the wait for a restore, if there is one, after an administrator has restored all keyspaces or has chosen the backups.
+pub(crate) async fn end_restore_wait(catalog: &Handle) -> Result<(), Failure> {
+    if catalog.view().settings()?.restore_wait() == RestoreWait::Running {
+        advance_restore_wait(catalog, RestoreWait::Ended)
+            .await
+            .map_err(Failure::after_other_steps)?;
     }
-    if default.origin != 0 || default.follow_job != 0 {
-        return Ok(true);
-    }
-    let replica = catalog.keyspace(DEFAULT_KEYSPACE).await;
-    Ok(replica.is_ok_and(|replica| replica.view().revision().0 > 1))
+    Ok(())
 }
 
 /// The number of clusters that have backups at a location.

@@ -43,7 +43,7 @@ const JITTER_FRACTION: u32 = 16;
 /// The pause of a stale read whose replica is behind the mirror.
 const BEHIND_DELAY: Duration = Duration::from_millis(50);
 
-/// A write wakes the readers of empty lists after this time for each of them. So together they cost at most 1,000 answers per second.
+/// A write wakes the readers of empty lists one after the other, with this pause. So together they cost at most 1,000 answers per second.
 const DELAY_PER_EMPTY_LIST: Duration = Duration::from_millis(1);
 
 /// The result of a read.
@@ -80,12 +80,10 @@ pub(crate) struct Answers(RefCell<Cache<CacheKey, Rc<SharedAnswer>, AnswerBytes>
 struct Waiter {
     datacenter: Rc<Datacenter>,
     gauge: Gauge,
-    /// 1 if it waits on an empty list, and otherwise 0.
-    on_nothing: u32,
 }
 
 impl Waiter {
-    fn new(caller: &Caller<'_>, is_on_nothing: bool) -> Result<Self, Error> {
+    fn new(caller: &Caller<'_>) -> Result<Self, Error> {
         let datacenter = caller.datacenter()?;
         let max = caller.limits().blocking_queries_max;
         if datacenter.waiters.get() >= max {
@@ -96,14 +94,11 @@ impl Waiter {
             )
             .exhausted());
         }
-        let on_nothing = u32::from(is_on_nothing);
         datacenter.waiters.update(|count| count + 1);
-        datacenter.waiters_on_nothing.update(|count| count + on_nothing);
         caller.consul.metrics.blocking_queries.inc();
         Ok(Self {
             datacenter: Rc::clone(datacenter),
             gauge: caller.consul.metrics.blocking_queries.clone(),
-            on_nothing,
         })
     }
 
@@ -111,14 +106,14 @@ impl Waiter {
     async fn any_write(&self, entries: Option<&Subscription>, known: i64) {
         let Some(entries) = entries else { return std::future::pending().await };
         entries.change_after(known).await;
-        tokio::time::sleep(DELAY_PER_EMPTY_LIST * self.datacenter.waiters_on_nothing.get()).await;
+        let _turn = self.datacenter.empty_lists.lock().await;
+        tokio::time::sleep(DELAY_PER_EMPTY_LIST).await;
     }
 }
 
 impl Drop for Waiter {
     fn drop(&mut self) {
         self.datacenter.waiters.update(|count| count - 1);
-        self.datacenter.waiters_on_nothing.update(|count| count - self.on_nothing);
         self.gauge.dec();
     }
 }
@@ -173,7 +168,7 @@ impl Answers {
                 true => Some(caller.mirror().await?.subscribe(Topic::Entries)),
                 false => None,
             };
-            let waiter = Waiter::new(caller, entries.is_some())?;
+            let waiter = Waiter::new(caller)?;
             let subscription = Rc::clone(&shared.subscription);
             drop(shared);
             caller.forget_mirror();
@@ -253,7 +248,7 @@ async fn new_answer(caller: &Caller<'_>, client: &Client, query: &Query) -> Resu
     let built = build_answer(caller, client, query).await;
     let is_large = match &built {
         Ok((_, is_large)) => *is_large,
-        Err(error) if error.kind == ErrorKind::TooLarge => true,
+        Err(error) if error.kind == ErrorKind::TooLarge && query.filter.is_none() => true,
         Err(_) => return built.map(|(answer, _)| answer),
     };
     // The read of one entry does not open its keyspace.

@@ -75,9 +75,10 @@ pub(crate) struct Datacenter {
     /// Notified when the mirror has failed to confirm that it is current.
     pub(crate) unconfirmed: Notify,
     pub(crate) quorum: Quorum,
-    /// The number of blocking queries, and of those among them that wait on an empty list.
+    /// The number of blocking queries.
     pub(crate) waiters: Cell<usize>,
-    pub(crate) waiters_on_nothing: Cell<u32>,
+    /// The queries on empty lists take turns when a write elsewhere wakes them.
+    pub(crate) empty_lists: Mutex<()>,
     /// The last query whose answer was near a limit, and when.
     large_answer: RefCell<Option<(Query, Instant)>>,
     /// The lease with which this node runs the checks. It outlives the mirror, which ends when the node drains.
@@ -105,7 +106,7 @@ impl Datacenter {
             unconfirmed: Notify::new(),
             quorum: Quorum::default(),
             waiters: Cell::new(0),
-            waiters_on_nothing: Cell::new(0),
+            empty_lists: Mutex::default(),
             large_answer: RefCell::default(),
             checker_lease: Cell::new(None),
             large_reads: Semaphore::new(LARGE_READS_MAX),

@@ -177,7 +177,8 @@ impl Datacenters {
 /// DNS gives no reason for a missing name, so only the status can show a mistake in `--consul-keyspace`.
 fn missing_keyspace(consul: &Consul, node: &str) -> Option<Problem> {
     let name = &consul.config.keyspace;
-    if name == catalog::DEFAULT_KEYSPACE || consul.datacenters.get(name).is_some() {
+    let may_arrive = consul.node().awaits_restore();
+    if name == catalog::DEFAULT_KEYSPACE || may_arrive || consul.datacenters.get(name).is_some() {
         return None;
     }
     let text = format!(

@@ -7,7 +7,7 @@
 {{- define "quorate.name" -}}
 {{- $chart := include "quorate.chartName" . }}
 {{- $usual := ternary .Release.Name (printf "%s-%s" .Release.Name $chart) (contains $chart .Release.Name) -}}
-{{ tpl .Values.fullnameOverride . | default $usual | trunc 52 | trimSuffix "-" }}
+{{ tpl (.Values.fullnameOverride | default "") . | default $usual | trunc 52 | trimSuffix "-" }}
 {{- end }}
 
 {{/* The URL for clients. A parent chart gets it with: include "quorate.endpoint" .Subcharts.quorate */}}
@@ -17,7 +17,7 @@
 
 {{- define "quorate.image" -}}
 {{- $image := .Values.image }}
-{{- with (.Values.global).imageRegistry | default $image.registry }}{{ . }}/{{ end }}
+{{- with (.Values.global).imageRegistry | default $image.registry }}{{ trimSuffix "/" . }}/{{ end }}
 {{- $image.repository }}
 {{- with $image.digest }}@{{ . }}{{ else }}:{{ $image.tag | default $.Chart.AppVersion }}{{ end }}
 {{- end }}
@@ -25,7 +25,7 @@
 {{/* A list in JSON. Each item of the values is a name, or an object with a name. */}}
 {{- define "quorate.pullSecrets" -}}
 {{- $all := list }}
-{{- range concat ((.Values.global).imagePullSecrets | default list) .Values.image.pullSecrets }}
+{{- range concat ((.Values.global).imagePullSecrets | default list) (.Values.image.pullSecrets | default list) }}
 {{- $all = append $all (ternary (dict "name" .) . (kindIs "string" .)) }}
 {{- end }}
 {{- toJson (uniq $all) }}
@@ -41,11 +41,11 @@
 {{- end }}
 
 {{- define "quorate.rootSecret" -}}
-{{ tpl .Values.auth.existingSecret . | default (printf "%s-root" (include "quorate.name" .)) }}
+{{ tpl (.Values.auth.existingSecret | default "") . | default (printf "%s-root" (include "quorate.name" .)) }}
 {{- end }}
 
 {{- define "quorate.serverSecret" -}}
-{{ tpl .Values.tls.serverSecret . | default (printf "%s-server-tls" (include "quorate.name" .)) }}
+{{ tpl (.Values.tls.serverSecret | default "") . | default (printf "%s-server-tls" (include "quorate.name" .)) }}
 {{- end }}
 
 {{- define "quorate.selector" -}}
@@ -56,14 +56,16 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{/* The labels of an object in JSON. Those of the selector win over its own `labels`, and these over the common ones. */}}
 {{- define "quorate.labels" -}}
 {{- $selector := fromYaml (include "quorate.selector" .top) }}
-{{- toJson (merge $selector (.labels | default dict) .top.Values.commonLabels) }}
+{{- $common := dict }}
+{{- range $name, $value := .top.Values.commonLabels }}{{ $_ := set $common $name (tpl $value $.top) }}{{ end }}
+{{- toJson (merge $selector (.labels | default dict) $common) }}
 {{- end }}
 
 {{/* The metadata of an object after its name. */}}
 {{- define "quorate.metadataWith" -}}
 {{- $usual := dict "app.kubernetes.io/version" .top.Chart.AppVersion "app.kubernetes.io/managed-by" .top.Release.Service -}}
 namespace: {{ .top.Release.Namespace | quote }}
-labels: {{ include "quorate.labels" (dict "top" .top "labels" (merge $usual .labels)) }}
+labels: {{ include "quorate.labels" (dict "top" .top "labels" (merge $usual (.labels | default dict))) }}
 {{- end }}
 
 {{- define "quorate.metadata" -}}

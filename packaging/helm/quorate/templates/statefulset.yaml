@@ -3,13 +3,13 @@
 {{- $scheme := include "quorate.scheme" . }}
 
 {{- /* The Secret for each directory below /etc/quorate. */}}
-{{- $secrets := dict "cluster" (tpl .Values.cluster.existingSecret . | default (printf "%s-cluster" $name)) }}
+{{- $secrets := dict "cluster" (tpl (.Values.cluster.existingSecret | default "") . | default (printf "%s-cluster" $name)) }}
 {{- if .Values.auth.enabled }}
 {{- $_ := set $secrets "root" (include "quorate.rootSecret" .) }}
 {{- end }}
 {{- if .Values.tls.enabled }}
 {{- $_ := set $secrets "server-tls" (include "quorate.serverSecret" .) }}
-{{- $_ := set $secrets "peer-tls" (tpl .Values.tls.peerSecret . | default (printf "%s-peer-tls" $name)) }}
+{{- $_ := set $secrets "peer-tls" (tpl (.Values.tls.peerSecret | default "") . | default (printf "%s-peer-tls" $name)) }}
 {{- end }}
 {{- with .Values.backup.credentialsSecret }}
 {{- $_ := set $secrets "backup-store" (tpl . $) }}
@@ -53,7 +53,7 @@ spec:
           labelSelector:
             matchLabels:
               {{- include "quorate.selector" . | nindent 14 }}
-      {{- $affinity := deepCopy .Values.affinity }}
+      {{- $affinity := deepCopy (.Values.affinity | default dict) }}
       {{- if and .Values.spread.onePodPerMachine (not (hasKey $affinity "podAntiAffinity")) }}
       {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (fromYaml (include "quorate.selector" .))) }}
       {{- $_ := set $affinity "podAntiAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" (list $term)) }}
@@ -193,7 +193,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.className | default (.Values.global).defaultStorageClass | default (.Values.global).storageClass }}
-        storageClassName: {{ quote . }}
+        storageClassName: {{ ternary "" . (eq . "-") | quote }}
         {{- end }}
         resources:
           requests: {storage: {{ .Values.storage.size }}}

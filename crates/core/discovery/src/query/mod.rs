@@ -324,9 +324,18 @@ impl Selection {
         self.data_bytes() + self.filter_work_bytes() / FILTER_SPEEDUP
     }
 
+    /// A comparison may visit the node for each instance, and the tags for each check.
     fn filter_work_bytes(&self) -> usize {
-        let filter = self.query.filter.as_ref();
-        filter.map_or(0, |filter| filter.terms().saturating_mul(self.data_bytes()))
+        let Some(filter) = &self.query.filter else { return 0 };
+        let of_row = |Row { node, record }: &Row| {
+            let repeated = record.service.as_ref().map_or(0, |one| {
+                one.id.len()
+                    + one.name.len()
+                    + one.tags.iter().map(|tag| 1 + tag.len()).sum::<usize>()
+            });
+            ITEM_BYTES + node.bytes + record.bytes + record.checks.len() * repeated
+        };
+        filter.terms().saturating_mul(self.rows.iter().map(of_row).sum())
     }
 
     /// An answer repeats the node for each instance, and the tags for each check.

@@ -216,7 +216,7 @@ fn each_field_of_the_current_client_is_served_or_refused() {
 
 #[test]
 fn a_filter_is_refused_before_it_takes_too_long() {
-    let world = &World::new(Limits { filter_work_bytes_max: 1000, ..Limits::default() });
+    let world = &World::new(Limits { filter_work_bytes_max: 500, ..Limits::default() });
     call(world, "PUT agent/service/register {'Name':'s','Tags':['a']}");
     assert_eq!(call(world, "GET catalog/services?filter=a+in+ServiceTags"), r#"{"s":["a"]}"#);
     assert_eq!(call(world, "GET catalog/services?filter=b+in+ServiceTags"), "{}");

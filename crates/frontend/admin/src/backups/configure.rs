@@ -51,6 +51,9 @@ pub(crate) async fn configure(
         .await
         .map_err(|error| with_name(error, request.keyspace()))?;
     linearizable_view(&context.keyspace).await.map_err(Failure::after_other_steps)?;
+    if name.is_none() && action != BackupAction::Full {
+        crate::setup::end_restore_wait(&handle).await?;
+    }
     targets_for(&handle, name)
 }
 

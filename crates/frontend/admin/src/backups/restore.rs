@@ -47,6 +47,15 @@ struct Restore {
     events: Events,
 }
 
+/// What a restore of all keyspaces has done with one of them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Restored,
+    /// It did not exist at the time of the restore.
+    LeftOut,
+    Failed,
+}
+
 /// The restore of one keyspace, after this call or an earlier one has begun it.
 struct Begun {
     /// `None` if the job had ended before this call.
@@ -251,22 +260,26 @@ impl Restore {
                 results.push(result);
             }
         }
-        let have_existed: Result<Vec<bool>, _> = results.into_iter().collect();
-        if have_existed.map_err(|error| Failure::internal(error.to_string()))?.contains(&true) {
-            Ok(())
-        } else {
-            Err(refusal("the backup has no keyspace at this time: see `quorate backup list`"))
+        let outcomes: Result<Vec<Outcome>, _> = results.into_iter().collect();
+        let outcomes = outcomes.map_err(|error| Failure::internal(error.to_string()))?;
+        if outcomes.iter().all(|&outcome| outcome == Outcome::LeftOut) {
+            return Err(refusal(
+                "the backup has no keyspace at this time: see `quorate backup list`",
+            ));
         }
+        if !outcomes.contains(&Outcome::Failed) {
+            crate::setup::end_restore_wait(&self.handle).await?;
+        }
+        Ok(())
     }
 
-    /// Restores one keyspace as part of a restore of all, and sends its result or failure as an event. Returns false if the keyspace did
-    /// not exist at this time.
+    /// Restores one keyspace as part of a restore of all, and sends its result or failure as an event.
     async fn one_of_all(
         self: Rc<Self>,
         open: OpenArchive,
         name: String,
         time_ms: Option<u64>,
-    ) -> bool {
+    ) -> Outcome {
         let archive = Arc::clone(&open.archive);
         let keyspace = name.clone();
         let result = match open
@@ -279,15 +292,14 @@ impl Restore {
                     "{name} is left out: at this moment it did not exist, or was backed up elsewhere or not at all"
                 ))
                 .await;
-                return false;
+                return Outcome::LeftOut;
             }
             Ok(true) => async { self.finish(self.begin(&open, &name).await?).await }.await,
             Err(failure) => Err(failure),
         };
-        if let Err(failure) = result {
-            self.events.fail(&name, failure).await;
-        }
-        true
+        let Err(failure) = result else { return Outcome::Restored };
+        self.events.fail(&name, failure).await;
+        Outcome::Failed
     }
 
     async fn begin(&self, open: &OpenArchive, old_name: &str) -> Result<Begun, Failure> {

@@ -245,8 +245,11 @@ impl Context {
         self.remote.as_deref().unwrap_or_else(|| self.keyspace.node.keyspace_name())
     }
 
-    /// Whether a client wants something of `default` that an administrator does not need for a restore.
-    fn uses_data_of_default(&self) -> bool {
+    /// Whether a client would get an empty store: it uses `default`, or creates a keyspace whose name the restore may need.
+    fn needs_restored_cluster(&self) -> bool {
+        if matches!(self.call, Call::KeyspaceCreate | Call::Follow) {
+            return true;
+        }
         let is_for_administrator = matches!(
             self.call,
             Call::Authenticate | Call::AuthStatus | Call::Status | Call::MemberList | Call::Alarm
@@ -287,7 +290,7 @@ impl Context {
         if self.keyspace.reuses_name && !self.client().is_node {
             self.client().age.check(self.keyspace.node.keyspace_id())?;
         }
-        if self.keyspace.node.awaits_restore() && self.uses_data_of_default() {
+        if self.keyspace.node.awaits_restore() && self.needs_restored_cluster() {
             return Err(Failure::new(
                 Code::Unavailable,
                 format!("quorate: {}", crate::AWAITS_RESTORE),

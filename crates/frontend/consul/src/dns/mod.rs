@@ -108,8 +108,11 @@ impl ZoneData for Mirror {
 impl Zones for Rc<Consul> {
     fn find(&self, datacenter: Option<&str>) -> Result<Zone, RCODE> {
         let name = datacenter.unwrap_or(&self.config.keyspace);
-        let datacenter = self.datacenters.published(name).ok_or(RCODE::NameError)?;
         // After SERVFAIL a resolver asks another node. After NXDOMAIN it would not.
+        if self.node().awaits_restore() {
+            return Err(RCODE::ServerFailure);
+        }
+        let datacenter = self.datacenters.published(name).ok_or(RCODE::NameError)?;
         let mirror = datacenter.last_known().ok_or(RCODE::ServerFailure)?;
         Ok(Zone { name: name.into(), data: mirror })
     }

@@ -49,6 +49,9 @@ fn the_chart_is_valid_and_refuses_wrong_values() -> Result<()> {
 #[test]
 #[ignore = "ci: needs Helm"]
 fn the_usual_values_of_charts_have_their_effects() -> Result<()> {
+    Objects::render(
+        "--set affinity=null,commonLabels=null,fullnameOverride=null,image.pullSecrets=null,auth.existingSecret=null",
+    )?;
     let objects = Objects::render(CONVENTIONS)?;
     for object in &objects.0 {
         let metadata = &object["metadata"];

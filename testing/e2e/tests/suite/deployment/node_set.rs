@@ -9,7 +9,7 @@ use e2e::cluster::Cluster;
 use e2e::follow::eventually;
 use e2e::ports;
 use e2e::server::{Settings, http_get, wait_for};
-use e2e::shell::{Running, TIMEOUT, refused, run};
+use e2e::shell::{Running, TIMEOUT, add_node, refused, run};
 use e2e::tools::quorate;
 
 #[test]
@@ -91,13 +91,20 @@ fn a_new_cluster_with_the_backups_of_a_lost_one_waits_for_a_restore() -> Result<
         Advice::wait(&endpoints, "awaits_restore", "the backups of another cluster")
     };
     waits(&cluster)?;
-    // Neither a restart nor a part of the restore ends the wait.
-    run(&endpoints, &format!("backup restore shop --from file://{}", store.path().display()))?;
+    refused(run(&endpoints, "keyspace create shop --command-timeout=3s"), "waits for")?;
+    // Neither a restart nor an incomplete restore ends the wait.
+    let from = format!("--from file://{}", store.path().display());
+    run(&endpoints, &format!("backup restore default --as shop {from}"))?;
+    refused(
+        run(&endpoints, &format!("backup restore --all --replace --yes {from}")),
+        "lacks the data of shop",
+    )?;
+    run(&endpoints, "keyspace delete shop --yes")?;
     for server in &mut cluster.servers {
         server.kill()?;
         server.restart()?;
     }
-    waits(&cluster)?.follow("backup restore", &["--yes"])?;
+    waits(&cluster)?.follow("backup restore", &["--reuse-name"])?;
     cluster.wait_ready()?;
     for line in ["get k", "get k --keyspace=shop"] {
         ensure!(run(&endpoints, line)? == "k\nkept");
@@ -107,5 +114,18 @@ fn a_new_cluster_with_the_backups_of_a_lost_one_waits_for_a_restore() -> Result<
     let unrelated = Cluster::spawn_with(&program, 1, |_| {})?;
     Advice::wait(&unrelated.endpoints(), "awaits_restore", "")?.follow("backup enable", &[])?;
     ensure!(run(&unrelated.endpoints(), "get k")?.is_empty());
+
+    // A node that joins does not make an established cluster wait.
+    let mut established = Cluster::start(&quorate()?, 1)?;
+    add_node(&mut established, "new", &[&option])?;
+    eventually("the new node serves", || {
+        run(&established.servers[1].settings.endpoint(), "put k v")
+    })?;
+
+    let unreadable = quorate()?.with(&[&option, "--backup-encryption-key=/missing"]);
+    let unreadable = Cluster::spawn_with(&unreadable, 1, |_| {})?;
+    Advice::wait(&unreadable.endpoints(), "awaits_restore", "cannot look")?
+        .follow("backup disable", &[])?;
+    run(&unreadable.endpoints(), "put k v")?;
     Ok(())
 }

@@ -328,7 +328,7 @@ fn the_backups_of_the_values_survive_the_loss_of_all_volumes() {
         let status = set.exec(0, "status").err().context("the status is fine")?.to_string();
         let advice = status.split('`').find_map(|text| text.strip_prefix("quorate backup restore"));
         let arguments = advice.with_context(|| status.clone())?.replace('\'', "");
-        set.exec(0, &format!("backup restore{arguments} --yes"))?;
+        set.exec(0, &format!("backup restore{arguments}"))?;
         settle(&mut set, 3)?;
         check_keys(&mut set, &[0, 1, 2])
     });

@@ -183,7 +183,7 @@ impl<'a> Parser<'a> {
         if self.rest.starts_with(is_in_number) {
             let number = self.take_while(is_in_number);
             if number.parse::<f64>().is_err() || self.rest.starts_with(is_in_name) {
-                return Err(self.expected("a number, or a text in quotes"));
+                return Err(self.expected("a number, or a text in double quotes"));
             }
             return Ok(Operand::Literal(number.to_owned()));
         }
@@ -203,7 +203,7 @@ impl<'a> Parser<'a> {
 
     fn name(&mut self) -> Result<String, Error> {
         if !self.rest.starts_with(|first: char| first.is_ascii_alphabetic()) {
-            return Err(self.expected("a name, or a text in quotes"));
+            return Err(self.expected("a name, or a text in double quotes"));
         }
         Ok(self.take_while(is_in_name).to_owned())
     }

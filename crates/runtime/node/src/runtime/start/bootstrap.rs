@@ -26,7 +26,7 @@ use crate::handle::NodeResources;
 use crate::transport::bootstrap::{Question, QuestionError, ask, listen};
 use crate::transport::hello::DescribedMember;
 use crate::transport::{self, Links};
-use crate::{Config, NodeSet};
+use crate::{Config, InitialState, NodeSet};
 
 const JOINING_NODE: &str = "new-id";
 const INITIAL_MEMBERS: &str = "initial-members";
@@ -81,6 +81,15 @@ impl Node {
             Identity { cluster_id: cluster.id, member_id: id },
             initial_members.as_deref(),
         )
+    }
+
+    /// Whether a node joins an existing cluster. The answer only holds for its first start, after [`Node::bootstrap`].
+    #[must_use]
+    pub fn joins(config: &Config) -> bool {
+        match config.set {
+            Some(_) => config.data_dir.join(JOINING).exists(),
+            None => !config.join_urls.is_empty() || config.initial_state == InitialState::Existing,
+        }
     }
 
     /// Records that the cluster has removed this node. The next [bootstrap](Node::bootstrap) then makes it a new member.
