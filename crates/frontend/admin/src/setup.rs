@@ -32,7 +32,11 @@ pub fn hash_password(password: &str, cost: u32) -> Result<String, Failure> {
 pub async fn enable_authentication(catalog: &Handle, root_hash: &str) -> Result<(), Failure> {
     let is_enabled = |handle: &Handle| Permissions::default().is_enabled(&handle.view());
     let default = match catalog.keyspace(DEFAULT_KEYSPACE).await {
-        Ok(default) if is_enabled(catalog)? && is_enabled(&default)? => return Ok(()),
+        Ok(default) if is_enabled(catalog)? && is_enabled(&default)? => {
+            // The node that has enabled authentication may have crashed before this step.
+            let _or_the_first_login_needs_a_quorum = prepare_logins(catalog, &default).await;
+            return Ok(());
+        }
         Ok(default) => default,
         // `default` cannot be opened here, so clients cannot read an old replica without authentication either.
         Err(_) if is_enabled(catalog)? => return Ok(()),
@@ -62,12 +66,22 @@ pub async fn enable_authentication(catalog: &Handle, root_hash: &str) -> Result<
             Err(error) => return Err(error.into()),
         }
     }
+    prepare_logins(catalog, &default).await?;
     // Check again: if another node was first, the requests have written nothing, so this node may not have applied the change yet.
     if is_enabled(catalog)? && is_enabled(&default)? {
         Ok(())
     } else {
         Err(Failure::new(Code::Unavailable, "this node is catching up"))
     }
+}
+
+/// Creates the key for simple tokens, unless there is one. That is a write, and the cluster may have no quorum when an administrator first
+/// logs in.
+async fn prepare_logins(catalog: &Handle, default: &Handle) -> Result<(), Error> {
+    if Permissions::default().token_key(&catalog.view())?.is_none() {
+        default.execute_as(Command::new(Caller::Node, api::new_token_key()?)).await?;
+    }
+    Ok(())
 }
 
 /// Raises the cluster's wait for a restore to this step. Writes nothing if this node knows that it has got so far.

@@ -62,6 +62,21 @@ fn nodes_found_a_cluster_and_replace_a_lost_directory_only_with_the_secret() -> 
 
 #[test]
 #[ignore = "ci: needs the server's binary"]
+fn the_first_login_of_a_cluster_can_be_that_for_its_recovery() -> Result<()> {
+    let password = tempfile::NamedTempFile::new()?;
+    fs::write(&password, "admin\n")?;
+    let option = format!("--root-password-file={}", password.path().display());
+    let mut cluster = Cluster::start(&quorate()?.with(&[&option, "--bcrypt-cost=4"]), 3)?;
+    let survivor = cluster.servers[0].settings.endpoint();
+    eventually("authentication", || refused(run(&survivor, "get k"), "user name is empty"))?;
+    cluster.servers.truncate(1);
+    let as_root = |line| eventually(line, || run(&survivor, &format!("{line} --user=root:admin")));
+    as_root("cluster recover --yes --lost=m2,m3")?;
+    as_root("put k v").map(drop)
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
 fn a_new_cluster_with_the_backups_of_a_lost_one_waits_for_a_restore() -> Result<()> {
     let store = tempfile::tempdir()?;
     let option = format!("--backup-url=file://{}", store.path().display());
