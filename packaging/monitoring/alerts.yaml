@@ -285,6 +285,13 @@ groups:
         annotations:
           summary: "Placement is still paused, so lost replicas are not replaced. See `quorate status`."
           runbook: runbooks.md#a-move-is-stuck
+      - alert: QuorateUpgradeUnfinished
+        expr: max by (kind) (quorate_problems{job="quorate",kind="upgrade"}) > 0
+        for: 3d
+        labels: {severity: warning}
+        annotations:
+          summary: "The nodes run different releases, or their upgrade is not finalized. See `quorate upgrade status`."
+          runbook: runbooks.md#an-upgrade-is-unfinished
   - name: quorate
     rules:
       - alert: QuorateMemberDown

@@ -12,7 +12,7 @@ use crate::passed::{Checkout, Memory};
 use crate::run::{Steps, Task, cargo, installed, program};
 use crate::runner::{self, Runner};
 use crate::suite::{self, Suite, Test, Tier};
-use crate::{crates, e2e, features, links, metadata, night, package, readme, sources};
+use crate::{crates, e2e, features, formats, links, metadata, night, package, readme, sources};
 
 /// The options of the simulator, and the number of new seeds for each change.
 const SEEDS: [(&[&str], u64); 2] = [(&[], 100), (&["--split-merge"], 30)];
@@ -67,7 +67,7 @@ pub(crate) fn run() -> Result<()> {
     let checkout = Checkout::now()?;
     let mut steps = Steps::new();
     steps.run("format", format)?;
-    steps.run("dependencies, sources, links", static_checks)?;
+    steps.run("dependencies, formats, sources, links", static_checks)?;
     steps.run("clippy", || {
         cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"]).run()
     })?;
@@ -235,6 +235,7 @@ fn format() -> Result<()> {
 fn static_checks() -> Result<()> {
     crates::check()?;
     features::check()?;
+    formats::check()?;
     sources::check()?;
     links::check()
 }

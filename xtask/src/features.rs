@@ -10,7 +10,7 @@ use crate::suite;
 const WITHOUT_TESTS: &str = "--edges=normal,build";
 
 /// The features that no release may have.
-const FOR_TESTS: [&str; 3] = ["broken", "fuzzing", "versions"];
+const FOR_TESTS: [&str; 3] = ["broken", "fuzzing", "next-version"];
 
 /// All other crates of the store depend on one of these.
 const STORE: [&str; 3] = ["quorate-mvcc ", "quorate-net ", "quorate-proto "];

@@ -9,6 +9,7 @@ mod crates;
 mod determinism;
 pub mod e2e;
 mod features;
+mod formats;
 mod fuzz;
 mod idioms;
 mod lab_wasm;
@@ -54,6 +55,8 @@ Checks and tests:
   package                      packages the libraries, builds a store from them outside the repository, and kills it
   readme [--quick]             runs the commands of the README and of getting started (--quick: no release, no tests)
   macos                        checks that all crates compile for macOS, with the oldest supported Rust
+  formats [--write | --release]
+                               checks that stored and sent formats only grow; adds to their list (--help)
   crates, sources, links, licenses
                                single checks of `ci`
 
@@ -132,6 +135,7 @@ pub fn dispatch(args: &[String]) -> Result<()> {
             let write = rest.iter().any(|arg| arg == "--write");
             variants::run(&Suite::full()?, write).map(drop)
         }
+        "formats" => formats::task(rest),
         "crates" => crates::check().and_then(|()| features::check()),
         "macos" => macos::check().map(drop),
         "readme" if rest.is_empty() => readme::run(readme::Extent::All).map(drop),

@@ -141,14 +141,32 @@ impl Client {
         self.call(Safety::Write, method::REPLACE, request).await
     }
 
-    /// Allows the features of this version. No node can return to the previous version afterwards.
+    /// The releases of the nodes, and the cluster version. This also succeeds without a quorum.
     ///
     /// # Errors
-    /// The errors of a write. The call is rejected if a node is down or runs the previous version.
-    pub async fn upgrade_finalize(&self) -> crate::Result<()> {
-        let request = pb::UpgradeFinalizeRequest {};
-        let done =
-            self.call_within(Safety::Write, method::UPGRADE_FINALIZE, &request, LONG_TIMEOUT).await;
-        done.map(|pb::Done {}| ())
+    /// The errors of a read.
+    pub async fn upgrade_status(&self) -> crate::Result<pb::UpgradeStatusResponse> {
+        self.call(Safety::Read, method::UPGRADE_STATUS, &pb::UpgradeStatusRequest {}).await
+    }
+
+    /// Makes a cluster version active, or with 0 the newest that all nodes support. No node can then return to a release that lacks it.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if a node is down, or if its release lacks the version.
+    pub async fn upgrade_finalize(
+        &self,
+        version: u32,
+    ) -> crate::Result<pb::UpgradeFinalizeResponse> {
+        let request = pb::UpgradeFinalizeRequest { version };
+        self.call_within(Safety::Write, method::UPGRADE_FINALIZE, &request, LONG_TIMEOUT).await
+    }
+
+    /// Cancels a finalization, so that the nodes can return to the previous release.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if all nodes have confirmed the finalization.
+    pub async fn upgrade_cancel(&self) -> crate::Result<pb::UpgradeCancelResponse> {
+        let request = pb::UpgradeCancelRequest {};
+        self.call_within(Safety::Write, method::UPGRADE_CANCEL, &request, LONG_TIMEOUT).await
     }
 }

@@ -187,6 +187,9 @@ pub enum EngineError {
     /// The data differs from what was written.
     #[error("state engine corrupted: {0}")]
     Corrupted(String),
+    /// A later release has written the data. The text names its format.
+    #[error("{0}")]
+    Later(String),
 }
 
 /// A storage engine. Only one thread writes at a time, and readers never wait for it.

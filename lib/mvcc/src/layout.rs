@@ -40,8 +40,8 @@ pub(crate) const PENDING: &[u8] = b"\0pending";
 pub(crate) const IMPORTING: &[u8] = b"\0importing";
 /// The first byte of the callers' keys in `Meta`.
 const CALLERS: u8 = 1;
-/// The version of this format.
-const FORMAT: u8 = 2;
+/// The version of this format. The mark begins with it, and so does each [export](crate::export).
+const FORMAT: u8 = 1;
 /// Precedes a position in a row of `Events`.
 const NEW_POSITION: [u8; 2] = [0, 0];
 
@@ -427,8 +427,14 @@ impl Mark {
     }
 
     pub(crate) fn decode(row: &[u8]) -> Result<Self, EngineError> {
-        let Some((&FORMAT, rest)) = row.split_first() else {
-            return Err(corrupted("the mark has an unknown format"));
+        let rest = match row.split_first() {
+            Some((&FORMAT, rest)) => rest,
+            Some((&found, _)) if found > FORMAT => {
+                return Err(EngineError::Later(format!(
+                    "the state has format {found}, but this release reads only formats up to {FORMAT}"
+                )));
+            }
+            _ => return Err(corrupted("the mark has no format")),
         };
         let (words, []) = rest.as_chunks::<8>() else {
             return Err(corrupted("the mark has an unknown length"));

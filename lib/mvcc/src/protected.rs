@@ -22,7 +22,7 @@ use crate::layout::{self, EventKey, Mark};
 use crate::{Job, KeySpan, Revision, State, View};
 
 /// The prefix of the meta rows that exist only for a backup. [`View::export_copy`] omits them.
-pub const PREFIX: &[u8] = b"kept/";
+pub const PREFIX: &[u8] = b"protected/";
 
 /// What the engine on disk adds to the size of a row: the number of its partition, and 8 more bytes.
 const ROW_OVERHEAD_BYTES: usize = 16;

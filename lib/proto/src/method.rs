@@ -84,7 +84,8 @@ methods! {
     /// Nodes. Only Quorate has this service.
     nodes = "quorate.v1.Nodes" {
         LIST = "NodeList", DRAIN = "NodeDrain", TOKEN = "NodeToken", RECOVER = "Recover",
-        UPGRADE_FINALIZE = "UpgradeFinalize", JOB_LIST = "JobList", JOB_CANCEL = "JobCancel",
+        UPGRADE_STATUS = "UpgradeStatus", UPGRADE_FINALIZE = "UpgradeFinalize", UPGRADE_CANCEL = "UpgradeCancel",
+        JOB_LIST = "JobList", JOB_CANCEL = "JobCancel",
         REPLACE = "Replace", DECOMMISSION = "NodeDecommission", CAN_STOP = "NodeCanStop",
         EVENT_LIST = "EventList", PLACEMENT = "Placement",
     }
@@ -92,7 +93,7 @@ methods! {
     peer = "quorate.peer.Peer" {
         REPLICAS = "PeerReplicas", REPORT = "PeerReport", RECOVER = "PeerRecover",
         DUMP = "PeerDump", PORT = "PeerPort", CLOCK = "PeerClock", COMMIT_WAIT = "PeerCommitWait",
-        ROOT_LOGIN = "PeerRootLogin", ROTATE_TOKEN_KEY = "PeerRotateTokenKey", FINALIZE = "PeerFinalize",
+        ROOT_LOGIN = "PeerRootLogin", ROTATE_TOKEN_KEY = "PeerRotateTokenKey",
     }
     /// Commit times. Only Quorate has this service.
     times = "quorate.v1.Times" {

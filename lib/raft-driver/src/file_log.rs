@@ -1,7 +1,8 @@
 //! The default log: the write-ahead log of Quorate, and one file with the latest checkpoint.
 //!
 //! A rename installs a checkpoint. The entries are removed afterwards, and again at the next start if a crash came between.
-//! The file consists of a CRC-32C of the rest (4 bytes), the index and the term (8 bytes each), all big-endian, and the data.
+//! The file consists of a [`FileHeader`], a CRC-32C of the rest (4 bytes), the index and the term (8 bytes each), all big-endian, and
+//! the data.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -11,13 +12,15 @@ use raft::multi::GroupId;
 use raft::{Entry, HardState, LogIndex, LogPosition};
 use storage::GroupWrite;
 use storage::log::{Options, ReadError};
-use vfs::{Disk, DiskFile as _, RealDisk, Replacement};
+use vfs::{Disk, DiskFile as _, FileHeader, HeaderError, RealDisk, Replacement};
 
 use crate::{Checkpoint, Log, Stored};
 
 const GROUP: GroupId = GroupId(1);
 const CHECKPOINT: &str = "checkpoint";
-const HEADER_BYTES: usize = 20;
+const HEADER: FileHeader = FileHeader { magic: *b"QuorChkp", version: 1 };
+/// The size of the checksum, the index and the term.
+const NUMBERS_BYTES: usize = 20;
 
 /// A log in a directory. It has checksums, and tells a write that a crash has interrupted from one that was corrupted later.
 pub struct FileLog<D: Disk = RealDisk> {
@@ -94,8 +97,16 @@ impl<D: Disk> FileLog<D> {
         };
         let mut data = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
         file.read_at(&mut data, 0)?;
-        let mut data = Bytes::from(data);
-        if data.len() < HEADER_BYTES || data.get_u32() != crc32c::crc32c(&data) {
+        match HEADER.check(&data) {
+            Ok(_) => {}
+            Err(HeaderError::Invalid) => return Err(self.corrupt("has a wrong header")),
+            Err(later) => {
+                let path = self.directory.join(CHECKPOINT);
+                return Err(io::Error::other(format!("{} {later}", path.display())));
+            }
+        }
+        let mut data = Bytes::from(data).slice(FileHeader::BYTES..);
+        if data.len() < NUMBERS_BYTES || data.get_u32() != crc32c::crc32c(&data) {
             return Err(self.corrupt("has a wrong checksum"));
         }
         Ok(Some(Checkpoint { position: LogPosition::new(data.get_u64(), data.get_u64()), data }))
@@ -156,7 +167,7 @@ impl<D: Disk> Log for FileLog<D> {
         let numbers = [position.index.0, position.term.0].map(u64::to_be_bytes).concat();
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&numbers), data);
         let mut file = Replacement::begin(&self.disk, &self.directory.join(CHECKPOINT))?;
-        file.append(&[&checksum.to_be_bytes()[..], &numbers].concat())?;
+        file.append(&[&HEADER.encode(), &checksum.to_be_bytes()[..], &numbers].concat())?;
         file.append(data)?;
         file.commit()?;
         self.begin_after(*position)

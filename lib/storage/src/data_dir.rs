@@ -1,40 +1,38 @@
 //! The data directory of a member: its lock, and the identity of its owner.
 //!
 //! Only one process may use the directory, because two would overwrite each other's durable data. A process locks the
-//! file `lock`, and the operating system releases the lock when the process ends for any reason. The file `identity`
-//! stores which cluster and member own the data, and the format of the directory. It is text, so that operators can
-//! read it:
+//! file `lock`, and the operating system releases the lock when the process ends for any reason. The
+//! [side file](crate::side_files) `identity` stores which cluster and member own the data, and which releases may open it:
 //!
 //! ```text
-//! quorate data directory
-//! format 8
+//! quorate identity
+//! version 1
+//! release 0.1.0
 //! cluster 00c0ffee00c0ffee
 //! member 0000000000000001
+//! confirmed 0
+//! attempt 0
 //! checksum 5d1f9a77
 //! ```
 //!
-//! The file is written before any other data. It is written under another name, synced and then renamed, so a crash
-//! never leaves half of it. The checksum is the CRC-32C of everything before its line.
+//! `version`, `confirmed` and `attempt` are the [`DirectoryVersion`]. A release that lacks one of the two versions refuses the directory
+//! before it reads or changes anything else.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use vfs::{Disk, DiskFile};
+use cluster_version::{ClusterVersion, DirectoryVersion, Unsupported};
+use vfs::Disk;
 
-/// The format of the directory that this program reads and writes.
-pub const FORMAT: u32 = 8;
+use crate::side_files::{Decoded, SideFiles};
 
 /// The name of the file that is locked while the directory is in use.
 pub const LOCK: &str = "lock";
 pub(crate) const LOG: &str = "log";
 pub(crate) const ENGINE: &str = "tables";
 pub(crate) const IDENTITY: &str = "identity";
-/// The entries of the directory in which this crate stores the data of a member.
+/// The entries of the directory in which this crate stores the data of a member. The identity is the last.
 pub const CONTENT: [&str; 3] = [LOG, ENGINE, IDENTITY];
-const TITLE: &str = "quorate data directory";
-
-/// The maximum size of the identity file, in bytes.
-const IDENTITY_BYTES_MAX: usize = 4096;
 
 /// The owner of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,20 +74,29 @@ pub enum DataDirError {
         /// The owner that the caller expected.
         expected: Identity,
     },
-    /// Another version of this program wrote the directory.
-    #[error(
-        "the data directory {} has format {found}, but this program reads format {FORMAT}: start the version that wrote \
-         it, save snapshots with `quorate backup save`, and restore them with this version",
-        .path.display()
-    )]
-    Format {
+    /// This release does not support the cluster version of the directory.
+    #[error("the data directory {} {source}. The directory is unchanged", .path.display())]
+    Version {
         /// The directory.
         path: PathBuf,
-        /// Its format.
-        found: u32,
+        /// Its version.
+        source: Unsupported,
     },
-    /// The identity file is corrupt.
-    #[error("{}: not the identity of a data directory: {what}", .path.display())]
+    /// The node has confirmed a cluster version that this release does not support.
+    #[error(
+        "an upgrade is being finalized, so the data directory {} {source}. To return to this release, start that one, and run \
+         `quorate upgrade cancel` before the last node confirms: do not start the nodes that `quorate upgrade status` waits for. The \
+         directory is unchanged",
+        .path.display()
+    )]
+    Confirmed {
+        /// The directory.
+        path: PathBuf,
+        /// The confirmed version.
+        source: Unsupported,
+    },
+    /// A side file is corrupt.
+    #[error("{} is corrupt: {what}", .path.display())]
     Corrupted {
         /// The file.
         path: PathBuf,
@@ -106,12 +113,21 @@ pub enum DataDirError {
     },
 }
 
+impl DataDirError {
+    /// Whether the directory needs another release.
+    #[must_use]
+    pub fn is_of_other_release(&self) -> bool {
+        matches!(self, Self::Version { .. } | Self::Confirmed { .. })
+    }
+}
+
 /// A data directory, locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir<D: Disk> {
     disk: D,
     path: PathBuf,
     identity: Option<Identity>,
+    version: DirectoryVersion,
     _lock: D::Lock,
 }
 
@@ -124,8 +140,34 @@ impl<D: Disk> DataDir<D> {
         let io = |source| DataDirError::Io { path: path.to_path_buf(), source };
         disk.create_dir_all(path).map_err(io)?;
         let lock = lock(&disk, path)?;
-        let identity = read_identity(&disk, path)?;
-        Ok(Self { disk, path: path.to_path_buf(), identity, _lock: lock })
+        let (identity, version) = read_owner(&disk, path)?.unzip();
+        let version = version.unwrap_or(DirectoryVersion::new(cluster_version::supported().oldest));
+        Ok(Self { disk, path: path.to_path_buf(), identity, version, _lock: lock })
+    }
+
+    /// The version that the directory had when it was opened. A new one has the oldest that this release supports.
+    pub fn version(&self) -> DirectoryVersion {
+        self.version
+    }
+
+    /// Chooses the version that [`DataDir::claim`] gives a new directory: that of the cluster which its member joins.
+    ///
+    /// # Errors
+    /// `Version` if this release does not support it.
+    ///
+    /// # Panics
+    /// If the directory has an owner.
+    pub fn adopt(&mut self, version: ClusterVersion) -> Result<(), DataDirError> {
+        assert_eq!(self.identity, None, "the version of a member changes only with an upgrade");
+        let refused = |source| DataDirError::Version { path: self.path.clone(), source };
+        cluster_version::supported().check(version, "").map_err(refused)?;
+        self.version = DirectoryVersion::new(version);
+        Ok(())
+    }
+
+    /// The small files of the directory.
+    pub fn side_files(&self) -> SideFiles<D> {
+        SideFiles::new(self.disk.clone(), &self.path)
     }
 
     /// The owner of the directory, or `None` if the directory is new.
@@ -152,8 +194,7 @@ impl<D: Disk> DataDir<D> {
     /// # Errors
     /// `Io`.
     pub fn change_owner(&mut self, identity: Identity) -> Result<(), DataDirError> {
-        write_identity(&self.disk, &self.path, identity, FORMAT)
-            .map_err(|source| DataDirError::Io { path: self.path.clone(), source })?;
+        write_owner(&self.side_files(), identity, self.version)?;
         self.identity = Some(identity);
         Ok(())
     }
@@ -174,42 +215,20 @@ impl<D: Disk> DataDir<D> {
     }
 }
 
-/// The format of a directory. A new one gets [`FORMAT`].
+/// Stores the owner and the version of a directory, durably. The caller must hold its lock.
 ///
 /// # Errors
-/// Those of [`read_identity`].
-pub fn format<D: Disk>(disk: &D, dir: &Path) -> Result<u32, DataDirError> {
-    Ok(read_owner(disk, dir)?.map_or(FORMAT, |(_, format)| format))
-}
-
-/// Marks a directory with a format, unless it has this or a later one. Versions that do not know the format then refuse it.
-/// The caller must hold its lock.
-///
-/// # Errors
-/// Those of [`read_identity`].
-pub fn raise_format<D: Disk>(disk: &D, dir: &Path, format: u32) -> Result<(), DataDirError> {
-    match read_owner(disk, dir)? {
-        Some((identity, found)) if found < format => write_identity(disk, dir, identity, format)
-            .map_err(|source| DataDirError::Io { path: dir.to_path_buf(), source }),
-        _ => Ok(()),
-    }
-}
-
-fn write_identity<D: Disk>(
-    disk: &D,
-    dir: &Path,
-    identity: Identity,
-    format: u32,
-) -> io::Result<()> {
-    vfs::replace_file(disk, &dir.join(IDENTITY), encode(identity, format).as_bytes())
-}
-
-fn encode(identity: Identity, format: u32) -> String {
-    let Identity { cluster_id, member_id } = identity;
-    let text =
-        format!("{TITLE}\nformat {format}\ncluster {cluster_id:016x}\nmember {member_id:016x}\n");
-    let checksum = crc32c::crc32c(text.as_bytes());
-    format!("{text}checksum {checksum:08x}\n")
+/// `Io`. The directory then has the old values or the new ones.
+pub fn write_owner<D: Disk>(
+    files: &SideFiles<D>,
+    Identity { cluster_id, member_id }: Identity,
+    DirectoryVersion { stored, confirmed, attempt }: DirectoryVersion,
+) -> Result<(), DataDirError> {
+    let confirmed = confirmed.map_or(0, ClusterVersion::get);
+    let text = format!(
+        "cluster {cluster_id:016x}\nmember {member_id:016x}\nconfirmed {confirmed}\nattempt {attempt}\n"
+    );
+    files.write_as(IDENTITY, stored, text.as_bytes())
 }
 
 /// Locks an existing data directory without reading it.
@@ -223,71 +242,36 @@ pub fn lock<D: Disk>(disk: &D, dir: &Path) -> Result<D::Lock, DataDirError> {
     })
 }
 
-/// Reads the owner of a data directory; `None` if it is new.
+/// Reads the owner and the version of a data directory; `None` if it is new.
 ///
 /// # Errors
-/// `Format`, `Corrupted` or `Io`.
-pub fn read_identity<D: Disk>(disk: &D, dir: &Path) -> Result<Option<Identity>, DataDirError> {
-    Ok(read_owner(disk, dir)?.map(|(identity, _)| identity))
-}
-
-fn read_owner<D: Disk>(disk: &D, dir: &Path) -> Result<Option<(Identity, u32)>, DataDirError> {
-    let path = dir.join(IDENTITY);
-    let io = |source| DataDirError::Io { path: path.clone(), source };
-    let bytes = match read(disk, &path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        other => other.map_err(io)?,
-    };
-    decode(&bytes).map(Some).map_err(|wrong| match wrong {
-        Wrong::Format(found) => DataDirError::Format { path: dir.to_path_buf(), found },
-        Wrong::Corrupt(what) => DataDirError::Corrupted { path: path.clone(), what },
-    })
-}
-
-fn read<D: Disk>(disk: &D, path: &Path) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; IDENTITY_BYTES_MAX];
-    let filled = disk.open(path)?.read_at(&mut bytes, 0)?;
-    bytes.truncate(filled);
-    Ok(bytes)
-}
-
-#[derive(Debug, PartialEq, Eq)]
-enum Wrong {
-    Format(u32),
-    Corrupt(&'static str),
-}
-
-fn decode(bytes: &[u8]) -> Result<(Identity, u32), Wrong> {
-    let text = str::from_utf8(bytes).map_err(|_| Wrong::Corrupt("it is not text"))?;
-    let (summed, checksum) = text
-        .rsplit_once("checksum ")
-        .filter(|(_, sum)| sum.len() == 9 && sum.ends_with('\n'))
-        .ok_or(Wrong::Corrupt("it has no checksum"))?;
-    let expected = format!("{:08x}\n", crc32c::crc32c(summed.as_bytes()));
-    if checksum != expected {
-        return Err(Wrong::Corrupt("its checksum is wrong"));
+/// `Version`, `Confirmed`, `Corrupted` or `Io`.
+pub fn read_owner<D: Disk>(
+    disk: &D,
+    dir: &Path,
+) -> Result<Option<(Identity, DirectoryVersion)>, DataDirError> {
+    let Some(file) = SideFiles::new(disk.clone(), dir).decode(IDENTITY)? else { return Ok(None) };
+    let path = || dir.to_path_buf();
+    let check = |version| cluster_version::supported().check(version, &file.release);
+    check(file.version).map_err(|source| DataDirError::Version { path: path(), source })?;
+    let what = "it lacks a field";
+    let (identity, version) =
+        parse(&file).ok_or_else(|| DataDirError::Corrupted { path: dir.join(IDENTITY), what })?;
+    if let Some(confirmed) = version.confirmed {
+        check(confirmed).map_err(|source| DataDirError::Confirmed { path: path(), source })?;
     }
-    let mut lines = summed.lines();
-    if lines.next() != Some(TITLE) {
-        return Err(Wrong::Corrupt("it has another title"));
-    }
-    let mut field = |name: &str, radix: u32, missing: &'static str| {
-        lines
-            .next()
-            .and_then(|line| line.strip_prefix(name)?.strip_prefix(' '))
-            .and_then(|value| u64::from_str_radix(value, radix).ok())
-            .ok_or(Wrong::Corrupt(missing))
-    };
-    let format = field("format", 10, "it has no format")?;
-    let format = u32::try_from(format).map_err(|_| Wrong::Corrupt("it has no format"))?;
-    if format != FORMAT {
-        return Err(Wrong::Format(format));
-    }
-    let identity = Identity {
-        cluster_id: field("cluster", 16, "it has no cluster")?,
-        member_id: field("member", 16, "it has no member")?,
-    };
-    Ok((identity, format))
+    Ok(Some((identity, version)))
+}
+
+fn parse(file: &Decoded) -> Option<(Identity, DirectoryVersion)> {
+    let mut lines = str::from_utf8(&file.content).ok()?.lines();
+    let mut field = |key, radix| u64::from_str_radix(lines.next()?.strip_prefix(key)?, radix).ok();
+    let identity =
+        Identity { cluster_id: field("cluster ", 16)?, member_id: field("member ", 16)? };
+    let confirmed = u32::try_from(field("confirmed ", 10)?).ok()?;
+    let confirmed = (confirmed > 0).then(|| ClusterVersion::new(confirmed));
+    let attempt = field("attempt ", 10)?;
+    Some((identity, DirectoryVersion { stored: file.version, confirmed, attempt }))
 }
 
 #[cfg(test)]
@@ -343,24 +327,19 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_the_identity_is_detected() {
-        let text = encode(OURS, FORMAT);
-        assert_eq!(decode(text.as_bytes()), Ok((OURS, FORMAT)));
-        for bit in 0..text.len() * 8 {
-            let mut corrupt = text.clone().into_bytes();
-            corrupt[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(decode(&corrupt), Err(Wrong::Corrupt(_))), "bit {bit}");
-        }
-        for end in 0..text.len() {
-            assert!(decode(&text.as_bytes()[..end]).is_err(), "cut at {end}");
-        }
-    }
-
-    #[test]
-    fn another_format_is_refused() {
-        let text = format!("{TITLE}\nformat 99\nsomething new\n");
-        let text = format!("{text}checksum {:08x}\n", crc32c::crc32c(text.as_bytes()));
-        assert_eq!(decode(text.as_bytes()), Err(Wrong::Format(99)));
-        assert_eq!(decode(encode(OURS, 4).as_bytes()), Err(Wrong::Format(4)));
+    fn a_later_version_is_refused_and_so_is_its_confirmation_until_it_is_withdrawn() {
+        let disk = SimDisk::new(1);
+        let files = open(&disk).unwrap().side_files();
+        let later = ClusterVersion::new(99);
+        let reopen = |version| {
+            write_owner(&files, OURS, version).unwrap();
+            open(&disk).map(|dir| dir.version())
+        };
+        let withdrawn = DirectoryVersion { attempt: 3, ..DirectoryVersion::default() };
+        let confirmed = reopen(DirectoryVersion { confirmed: Some(later), ..withdrawn });
+        assert!(matches!(confirmed, Err(DataDirError::Confirmed { .. })), "{confirmed:?}");
+        assert_eq!(reopen(withdrawn).unwrap(), withdrawn);
+        let stored = reopen(DirectoryVersion::new(later));
+        assert!(matches!(stored, Err(DataDirError::Version { .. })), "{stored:?}");
     }
 }

@@ -17,6 +17,7 @@ pub mod fuzzing;
 pub mod inspect;
 pub mod log;
 mod pacer;
+pub mod side_files;
 
 #[cfg(feature = "engine")]
 pub use data_dir::{DataDir, DataDirError, Identity};
@@ -24,3 +25,4 @@ pub use data_dir::{DataDir, DataDirError, Identity};
 pub use engine::{EngineOptions, LsmEngine};
 pub use log::{GroupWrite, Log, LogReader};
 pub use pacer::{Pacer, Unpaced, free_gradually};
+pub use side_files::SideFiles;

@@ -2,6 +2,7 @@
 //
 //	main use ENDPOINT CA CERTIFICATE KEY   executes the common requests over TLS, as a user
 //	main count ENDPOINTS CA CERTIFICATE KEY   increments counters under locks: see counter.go
+//	main steady ENDPOINTS CA CERTIFICATE KEY  sends requests until stdin ends, and counts the failures: see steady.go
 //	main errors ENDPOINT                   sends requests that fail, and prints the client's errors
 //	main faults ...                        causes further errors: see faults.go
 //	main keyspace ENDPOINT NAME            keeps a lease alive in a keyspace that a header selects: see keyspace.go
@@ -58,6 +59,8 @@ func main() {
 		fail(ctx, client)
 	} else if os.Args[1] == "count" {
 		count(client)
+	} else if os.Args[1] == "steady" {
+		steady(client)
 	} else {
 		use(ctx, client)
 	}

@@ -29,6 +29,8 @@ pub struct Batch {
     pub backups_one_in: u64,
     /// See [`Plan::add_commit_wait`].
     pub always_commit_wait: bool,
+    /// Whether each plan has [`Plan::add_rolling_upgrade`].
+    pub always_upgrade: bool,
 }
 
 /// The results of many seeds.
@@ -69,6 +71,9 @@ pub fn run_batch(batch: Batch, mut report: impl FnMut(&Results)) -> Results {
                     let mut plan = (batch.draw)(seed);
                     plan.add_backups(batch.backups_one_in);
                     plan.add_commit_wait(batch.always_commit_wait);
+                    if batch.always_upgrade {
+                        plan.add_rolling_upgrade();
+                    }
                     if done.send((seed, run(&plan, Detail::Nothing))).is_err() {
                         return;
                     }

@@ -9,7 +9,12 @@ pub const SEEDS_FOR_MOST: u64 = 1_000;
 pub const SEEDS_FOR_ALL: u64 = 10_000;
 
 /// Events that occur in about one of several hundred seeds. So a run with 2,000 seeds may miss one of them.
-pub const RARE: &[&str] = &["log full", "log has space again", "ok: member promote"];
+pub const RARE: &[&str] = &[
+    "log full",
+    "log has space again",
+    "ok: member promote",
+    "upgrade: disaster during a finalization",
+];
 
 /// The kinds of events that must occur in a run with this number of seeds.
 #[must_use]
@@ -137,6 +142,13 @@ pub const CLAIMS: &[&str] = &[
     "snapshot without a pin",
     "states compared",
     "unknown",
+    "upgrade: directory refused",
+    "upgrade: disaster during a finalization",
+    "upgrade: finalized",
+    "upgrade: member rolled back",
+    "upgrade: new setting refused",
+    "upgrade: new setting stored",
+    "upgrade: power failure while the version is stored",
     "judged: created keyspace",
     "keyspace deleted",
     "job done: copy",

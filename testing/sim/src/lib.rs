@@ -31,7 +31,7 @@
 //! # Caveats
 //!
 //! - Only one member at a time is permanently lost, because of corruption or with its disk. Another one replaces it.
-//! - Members of a future version run this version, but with translated messages (`node_core::versions`).
+//! - Both releases of an upgrade are this build. A switch selects the [next one](cluster_version::next).
 //! - Messages that are hours late only arrive at the end of a simulation, after an idle period.
 //!
 //! Sources: the simulators of FoundationDB and TigerBeetle; Groce et al., "Swarm Testing" (ISSTA 2012); Zeller and
@@ -85,4 +85,13 @@ pub fn run(plan: &Plan, detail: Detail) -> Outcome {
         Err(panic) => Some(cluster.panicked(panic.as_ref())),
     };
     cluster.outcome(violation)
+}
+
+/// Runs a plan, and returns all frames that its members have sent.
+#[must_use]
+pub fn frames(plan: &Plan) -> Vec<bytes::Bytes> {
+    let mut cluster = cluster::Cluster::new(plan.clone(), Detail::Nothing);
+    cluster.frames = Some(Vec::new());
+    let _other_tests_look_for_violations = cluster.run();
+    cluster.frames.unwrap_or_default()
 }

@@ -33,6 +33,7 @@ With --split, these keyspaces also have several ranges. With --split-merge, thes
 With either, a third of the seeds also split the keyspace default.
 With --backups, every seed has backups and restores, instead of every third.
 With --commit-wait, every seed has keyspaces with commit-wait, instead of a third of those with keyspaces.
+With --upgrade, the members of every seed are upgraded to the next version one by one, with a rollback.
 
 A run fails if a rule is violated. It also fails if a kind of event that it should test has never occurred. Runs with
 1,000 seeds or more check this, and runs with 10,000 seeds or more also check for rare events.
@@ -130,6 +131,10 @@ fn always_commit_wait(args: &[String]) -> bool {
     args.iter().any(|arg| arg == "--commit-wait")
 }
 
+fn always_upgrade(args: &[String]) -> bool {
+    args.iter().any(|arg| arg == "--upgrade")
+}
+
 /// The plan of the seed, or in the file, that the first argument names.
 fn plan(args: &[String]) -> Result<Plan> {
     let given = args.first().context("the seed or the file with a plan is missing")?;
@@ -140,6 +145,9 @@ fn plan(args: &[String]) -> Result<Plan> {
             if variant(args)?.is_none() {
                 plan.add_backups(backups_one_in(args));
                 plan.add_commit_wait(always_commit_wait(args));
+            }
+            if always_upgrade(args) {
+                plan.add_rolling_upgrade();
             }
             Ok(plan)
         }
@@ -171,6 +179,7 @@ fn run(args: &[String]) -> Result<ExitCode> {
         draw: kind_of_plan(args).1,
         backups_one_in: backups_one_in(args),
         always_commit_wait: always_commit_wait(args),
+        always_upgrade: always_upgrade(args),
     };
     let results = run_batch(batch, |so_far| {
         let Results { seeds, violations, .. } = so_far;
@@ -218,6 +227,7 @@ fn report(batch: &Batch, results: &Results, kind: &str) -> bool {
         kind,
         if batch.backups_one_in == 1 { " --backups" } else { "" },
         if batch.always_commit_wait { " --commit-wait" } else { "" },
+        if batch.always_upgrade { " --upgrade" } else { "" },
     ]
     .concat();
     for (what, times) in results.tally.iter() {

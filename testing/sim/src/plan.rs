@@ -7,6 +7,8 @@
 //!
 //! Requests and watches do not name their keyspace. The run draws it, because keyspaces are created and deleted meanwhile.
 
+mod upgrades;
+
 use random::SplitMix64;
 use serde::{Deserialize, Serialize};
 
@@ -275,6 +277,23 @@ pub enum Fault {
         at: MemberIndex,
         for_us: u64,
     },
+    /// A member restarts with the present version, if its data directory allows that.
+    RollBack {
+        at: MemberIndex,
+        for_us: u64,
+    },
+    /// An operator finalizes the upgrade through this member.
+    Finalize {
+        at: MemberIndex,
+    },
+    /// An operator cancels a finalization.
+    CancelFinalization {
+        at: MemberIndex,
+    },
+    /// An operator changes a setting that only the next version has.
+    UseNextSetting {
+        at: MemberIndex,
+    },
     /// A later read of a member's disk returns wrong bytes: those before the last write, or those of another position.
     /// With `for_us` the member restarts first.
     Misread {
@@ -309,6 +328,10 @@ impl Fault {
             | Self::CutWatches { at }
             | Self::Stop { at, .. }
             | Self::Upgrade { at, .. }
+            | Self::RollBack { at, .. }
+            | Self::Finalize { at }
+            | Self::CancelFinalization { at }
+            | Self::UseNextSetting { at }
             | Self::Misread { at, .. } => vec![at],
             Self::PowerCutAll { .. }
             | Self::Partition { .. }
@@ -498,6 +521,9 @@ impl Plan {
             let at_us = rng.below(span_us);
             let fault = Fault::Upgrade { at: rng.below(profile.members), for_us: while_us(rng) };
             events.push(Planned { at_us, event: Event::Fault(fault) });
+        }
+        if profile.versions.is_rolling {
+            events.extend(upgrades::rolling_upgrade(seed, profile.members, span_us));
         }
         let rng = &mut SplitMix64::new(seed ^ 0x0570_9935);
         for _ in 0..rng.below(6) {

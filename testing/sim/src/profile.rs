@@ -209,7 +209,7 @@ pub(crate) enum Version {
     /// The version of this repository.
     #[default]
     Ours,
-    /// A future version, which sends additional fields and messages.
+    /// The [next release](cluster_version::next).
     Later,
 }
 
@@ -221,6 +221,8 @@ pub struct Versions {
     pub later: u64,
     /// The number of upgrades.
     pub upgrades: u64,
+    /// Whether an operator upgrades all members, returns some, and finalizes.
+    pub is_rolling: bool,
 }
 
 impl Versions {
@@ -228,7 +230,10 @@ impl Versions {
     fn draw(seed: u64) -> Self {
         let rng = &mut SplitMix64::new(seed ^ 0x7e45_1045);
         match rng.below(4) {
-            0 => Self { later: rng.below(128), upgrades: one_of(rng, &[0, 2, 6]) },
+            0 => {
+                let later = rng.below(128);
+                Self { later, upgrades: one_of(rng, &[0, 2, 6]), is_rolling: rng.below(3) > 0 }
+            }
             _ => Self::default(),
         }
     }

@@ -56,6 +56,11 @@ fn with_one_name(Plan { profile, events, .. }: &mut Plan) {
     events.clear();
 }
 
+/// An operator upgrades all members, returns some, and finalizes.
+fn with_upgrade(plan: &mut Plan) {
+    plan.add_rolling_upgrade();
+}
+
 /// The keyspaces have several ranges.
 fn with_splits(plan: &mut Plan) {
     *plan = Plan::draw_split(plan.seed);
@@ -290,6 +295,12 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "BumpWaitsForAllRanges", mistake: None, prepare: with_splits },
     Variant { name: "CountsOnlyEndedRecoveries", mistake: None, prepare: with_splits },
     Variant { name: "RecoversFromAnyReplica", mistake: None, prepare: with_moves },
+    // upgrades
+    Variant { name: "WritesNewFieldTooEarly", mistake: None, prepare: with_upgrade },
+    Variant { name: "StoresNewFieldTooEarly", mistake: None, prepare: with_upgrade },
+    Variant { name: "OldLeaderDropsField", mistake: None, prepare: with_upgrade },
+    Variant { name: "FinalizesWithOldNode", mistake: None, prepare: with_upgrade },
+    Variant { name: "HashesWithNewestFunction", mistake: None, prepare: with_upgrade },
     // the simulated frontends
     Variant { name: "SkipsReadIndexOutsideDefault", mistake: None, prepare: with_keyspaces },
     Variant { name: "WatchesMovedReplica", mistake: None, prepare: with_moves },

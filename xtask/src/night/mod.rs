@@ -4,7 +4,7 @@
 //! has passed for the present version of the code, and is skipped from then on. So a run continues where an earlier one
 //! stopped. The table in docs/internals/verification.md keeps the latest result of each job.
 //!
-//! Tests with real processes often wait, and four long builds are needed besides. So these builds start at once, with the lowest
+//! Tests with real processes often wait, and five long builds are needed besides. So these builds start at once, with the lowest
 //! priority, and the jobs that need them run last.
 
 mod results;
@@ -18,7 +18,7 @@ use crate::passed::{Checkout, Memory};
 use crate::run::{Task, builder, cargo, cores, program, root, target_dir};
 use crate::runner::{self, Finished, Runner};
 use crate::suite::{self, Suite, Test, Tier};
-use crate::{ci, e2e, fuzz, macos, package, readme, variants};
+use crate::{ci, e2e, formats, fuzz, macos, package, readme, variants};
 
 const HELP: &str = "\
 Usage: cargo xtask night [--only TEXT,...] [--minutes N]
@@ -85,7 +85,7 @@ struct LongBuild {
     jobs: &'static [Job],
 }
 
-const LONG_BUILDS: [LongBuild; 4] = [
+const LONG_BUILDS: [LongBuild; 5] = [
     LongBuild {
         task: suite::fast_simulator_build,
         jobs: &[
@@ -95,7 +95,12 @@ const LONG_BUILDS: [LongBuild; 4] = [
             ("seeds with split keyspaces", |_| seeds(&["--split"], 100)),
             ("seeds with splits and merges", |_| seeds(&["--split-merge"], 200)),
             ("seeds with backups", |_| seeds(&["--split-merge", "--backups"], 100)),
+            ("seeds with upgrades", |_| seeds(&["--split-merge", "--upgrade"], 100)),
         ],
+    },
+    LongBuild {
+        task: formats::baseline_build,
+        jobs: &[("upgrade from the baseline", |night| night.upgrade_from_baseline())],
     },
     LongBuild {
         task: fuzz::build,
@@ -380,6 +385,17 @@ impl<'a> Night<'a> {
         };
         let count = runner.check(self.suite.select(is_wanted))?;
         Ok(format!("{count} comparisons with etcd"))
+    }
+
+    /// The tests of upgrades otherwise use one binary as both releases. Here the previous release is a build of the baseline.
+    fn upgrade_from_baseline(&self) -> Result<String> {
+        let commit = formats::check_out_baseline()?;
+        formats::baseline_build().supervised(PROGRAM_TIME_MAX).run()?;
+        let mut runner = e2e::runner(self.suite, &e2e::server(self.suite)?)?;
+        runner.environment.push(("QUORATE_BASELINE_BIN", formats::baseline_server().into()));
+        let count =
+            runner.check(self.suite.select(|test| test.module() == "e2e::upgrades::rolling"))?;
+        Ok(format!("{count} tests from {commit:.8}"))
     }
 
     /// The test of the Raft core runs its seeds one after the other, so each core gets a process with seeds of its own.

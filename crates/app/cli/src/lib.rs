@@ -42,12 +42,12 @@ use commands::maintenance::{AlarmCommand, DefragArgs, MoveLeaderArgs};
 use commands::member::MemberCommand;
 use commands::node::NodeCommand;
 use commands::range::RangeCommand;
-use commands::recover::UpgradeCommand;
 use commands::service::ServiceCommand;
 use commands::snapshot::SnapshotCommand;
 use commands::status::{DebugCommand, EventsArgs, StatusArgs};
 use commands::top::TopArgs;
 use commands::txn::TxnArgs;
+use commands::upgrade::UpgradeCommand;
 use commands::watch::WatchArgs;
 use demo::DemoArgs;
 use exit::{Exit, Result};
@@ -173,7 +173,14 @@ Examples:
 /// The version, as `quorate --version` prints it after the name.
 fn version() -> &'static str {
     static TEXT: OnceLock<String> = OnceLock::new();
-    TEXT.get_or_init(|| format!("{}\netcd API: {}", server::version(), server::API_VERSION))
+    TEXT.get_or_init(|| {
+        let supported = cluster_version::supported();
+        format!(
+            "{}\netcd API: {}\ncluster versions: {supported}",
+            server::version(),
+            server::API_VERSION
+        )
+    })
 }
 
 /// Builds the command line, with its help.
@@ -237,7 +244,15 @@ fn run(cli: Cli) -> Result<()> {
             let object = Object::default()
                 .with("version", server::VERSION)
                 .with("build", server::version().to_string())
-                .with("etcd_api_version", server::API_VERSION);
+                .with("etcd_api_version", server::API_VERSION)
+                .with(
+                    "oldest_cluster_version",
+                    u64::from(cluster_version::supported().oldest.get()),
+                )
+                .with(
+                    "newest_cluster_version",
+                    u64::from(cluster_version::supported().newest.get()),
+                );
             print::print_outcome(format!("quorate {}\n", version()), object, global.style())
         }
         Command::Completion { shell } => {

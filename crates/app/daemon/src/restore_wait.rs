@@ -4,15 +4,14 @@
 //! so a node that joins never makes an established cluster look new. A file in its data directory reminds it of that after a crash. Any node
 //! with this option ends the wait if the store has no backups. Otherwise a command of an administrator does.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use admin::setup;
 use catalog::{Catalog as _, RestoreWait};
 use node::retry::{self, Backoff};
-use node::{Handle, Node, Problem, ProblemKind};
+use node::{Handle, Node, Problem, ProblemKind, SideFiles};
 
 use crate::StartConfig;
 use crate::error::{DaemonError, Result};
@@ -26,7 +25,7 @@ const CATALOG_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(200));
 
 /// The part of one node in the wait.
 pub(crate) struct RestoreGate {
-    mark: PathBuf,
+    files: SideFiles,
     backups: Option<BackupOptions>,
 }
 
@@ -38,26 +37,23 @@ impl RestoreGate {
     /// Notes a first start with `--backup-url`. The data directory must not have got its owner yet.
     pub(crate) fn new(config: &StartConfig) -> Result<Self> {
         let dir = &config.node.data_dir;
-        let gate = Self { mark: dir.join(MARK), backups: config.backups.clone() };
+        let gate = Self { files: config.node.side_files(), backups: config.backups.clone() };
         if gate.backups.is_some() && !config.node.has_data() {
-            let create = || {
-                fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-                File::create(&gate.mark)?.sync_all()?;
-                File::open(dir)?.sync_all()
-            };
-            create().map_err(|error| gate.failed(&error))?;
+            let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+            created.map_err(|error| DaemonError::failed(format!("{}: {error}", dir.display())))?;
+            gate.files.mark(MARK).map_err(DaemonError::failed)?;
         }
         Ok(gate)
     }
 
-    fn failed(&self, error: &std::io::Error) -> DaemonError {
-        DaemonError::failed(format!("{}: {error}", self.mark.display()))
+    fn has_mark(&self) -> bool {
+        self.files.has(MARK).unwrap_or(false)
     }
 
     /// Takes the note back if the node joins a cluster. The caller has bootstrapped the node, but not started it.
     pub(crate) fn check_membership(&self, config: &node::Config) -> Result<()> {
-        if self.mark.exists() && Node::joins(config) {
-            fs::remove_file(&self.mark).map_err(|error| self.failed(&error))?;
+        if self.has_mark() && Node::joins(config) {
+            self.files.remove(MARK).map_err(DaemonError::failed)?;
         }
         Ok(())
     }
@@ -65,15 +61,15 @@ impl RestoreGate {
     /// Decides whether the node waits, before it serves any client. This needs no quorum.
     pub(crate) fn prepare(&self, handle: &Handle) {
         let state = state(handle);
-        let begins = self.mark.exists() && state != Some(RestoreWait::Ended);
+        let begins = self.has_mark() && state != Some(RestoreWait::Ended);
         handle.set_awaits_restore(begins || state == Some(RestoreWait::Running));
     }
 
     /// Returns when the node may serve `default`.
     pub(crate) async fn run(&self, handle: &Handle) {
-        if self.mark.exists() {
+        if self.has_mark() {
             advance(handle, RestoreWait::Running).await;
-            let _or_the_next_start_repeats_this = fs::remove_file(&self.mark);
+            let _or_the_next_start_repeats_this = self.files.remove(MARK);
         }
         if !handle.awaits_restore() {
             return;

@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::pin::pin;
-use std::time::Duration;
 
 use catalog::Publish;
 use net::Url;
@@ -19,9 +18,6 @@ use super::traces::Export;
 use super::unattended::{self, Waiting};
 use super::{StartConfig, corrupt_check, systemd};
 use crate::error::{DaemonError, Result};
-
-/// How often the node checks whether its feature level has risen.
-const REPUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs a node until it receives a signal, fails, or is removed from the cluster.
 pub(crate) fn run(config: &StartConfig) -> Result<()> {
@@ -294,12 +290,12 @@ async fn publish(
     handle: Handle,
     was_member: &Cell<bool>,
 ) {
-    let mut member = Publish {
+    let member = Publish {
         node: handle.member_id(),
         name: config.node.name,
         client_urls: texts(&config.advertise_client_urls),
         peer_urls: config.node.advertise_peer_urls,
-        feature_level: handle.feature_level(),
+        versions: None,
         locality: config.locality,
     };
     if let Err(error) = handle.publish(member.clone()).await {
@@ -321,14 +317,6 @@ async fn publish(
     }
     if let Err(error) = systemd::ready() {
         tracing::warn!(%error, "cannot tell systemd that this member is ready");
-    }
-    // The feature level rises when the upgrade is finalized.
-    while member.feature_level < catalog::FEATURE_LEVEL {
-        tokio::time::sleep(REPUBLISH_INTERVAL).await;
-        if member.feature_level != handle.feature_level() {
-            member.feature_level = handle.feature_level();
-            let _core_keeps_trying = handle.publish(member.clone()).await;
-        }
     }
 }
 

@@ -404,11 +404,9 @@ async fn reach_within(
     mut reached: Position,
 ) -> Result<Position, BackupError> {
     let mut changes = Changes::new(&point.directory, segment);
-    while let Some(change) = changes.next(io).await? {
-        if point.contains(&change) {
-            reached.revision = reached.revision.max(change.revision);
-            reached.seen_ms = reached.seen_ms.max(change.time_ms);
-        }
+    while let Some(change) = changes.next_where(io, |one| point.contains(one)).await? {
+        reached.revision = reached.revision.max(change.revision);
+        reached.seen_ms = reached.seen_ms.max(change.time_ms);
     }
     Ok(reached)
 }
@@ -420,9 +418,11 @@ pub(crate) fn description_of(head: &Head) -> Result<Option<Description>, BackupE
     if encoded.len() > DESCRIPTION_BYTES_MAX {
         return Err(BackupError::invalid(&head.name, "its description is too large"));
     }
-    let Description { keyspace, follow } =
+    let Description { keyspace, follow, version } =
         bounded::decode(encoded.to_vec().into(), DESCRIPTION_BYTES_MAX)
             .map_err(|error| BackupError::invalid(&head.name, error))?;
+    let is_supported = cluster_version::ClusterVersion::new(version).check();
+    is_supported.map_err(|error| BackupError::Later(head.name.clone(), error))?;
     let KeyspaceCreateRequest {
         settings,
         rules,
@@ -441,7 +441,7 @@ pub(crate) fn description_of(head: &Head) -> Result<Option<Description>, BackupE
         automatic_boundaries,
         ..Default::default()
     };
-    Ok(Some(Description { keyspace, follow }))
+    Ok(Some(Description { keyspace, follow, version }))
 }
 
 /// Checks that a store permits all that backups need, with an object whose name contains the random `nonce`.

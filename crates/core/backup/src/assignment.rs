@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cluster_version::ClusterVersion;
 
 use crate::ArchiveId;
 use crate::store::Location;
@@ -40,6 +41,17 @@ pub struct Assignment {
     pub has_commit_wait: bool,
     /// An encoded [`Description`](crate::Description).
     pub description: Bytes,
+    /// The version of the cluster.
+    pub version: ActiveVersion,
+}
+
+/// The active version of a cluster. A stream writes earlier changes in the format before it, so that the previous release can restore them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ActiveVersion {
+    /// The version.
+    pub version: ClusterVersion,
+    /// When it has become active, in milliseconds since 1970.
+    pub since_ms: u64,
 }
 
 /// What the leader of a keyspace's first range knows now.

@@ -8,6 +8,9 @@ pub enum BackupError {
     /// A request for this object or directory has failed, or the object is not the expected one.
     #[error("backup object {0}: {1}")]
     Object(String, StoreError),
+    /// A later release has written a needed part of this object.
+    #[error("backup object {0} {1}, or restore a moment before the upgrade was finalized")]
+    Later(String, cluster_version::Unsupported),
     /// The archive lacks the keyspace or the moment. The text gives the details.
     #[error("{0}")]
     Absent(String),

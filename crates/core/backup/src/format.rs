@@ -5,12 +5,16 @@
 //!
 //! Lists are *packed*: each message is prefixed with its length, and is decoded on its own. So a malicious object cannot make a reader
 //! allocate more memory than the size of the object (B8).
+//!
+//! Heads and the packing stay readable by all releases. Each change and each description names the cluster version that it needs. So an
+//! older release can restore all moments before an upgrade was finalized, even from an object that also has later changes.
 
 use bytes::{Bytes, BytesMut};
+use cluster_version::ClusterVersion;
 use prost::Message;
 
 use crate::names::Directory;
-use crate::{BackupError, Io};
+use crate::{ActiveVersion, BackupError, Io};
 
 /// A head stores at most this many bytes of the first key of each part.
 const KEY_HINT_BYTES: usize = 128;
@@ -61,6 +65,9 @@ pub(crate) struct Change {
     /// For a key, this is an encoded `mvccpb.KeyValue`. `None` is a deletion.
     #[prost(bytes = "bytes", optional, tag = "5")]
     pub(crate) value: Option<Bytes>,
+    /// The cluster version that a reader must support. An older one may only use `revision`, `time_ms` and `is_row`.
+    #[prost(uint32, tag = "6")]
+    pub(crate) version: u32,
 }
 
 /// The state of a keyspace at the end of a segment.
@@ -119,6 +126,9 @@ pub struct Description {
     /// If the keyspace follows a source: the encoded record of that job, reduced to the source and its identity.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub follow: Option<Bytes>,
+    /// The cluster version that a reader must support: the latest one among the settings that the keyspace uses.
+    #[prost(uint32, tag = "3")]
+    pub version: u32,
 }
 
 /// See the [module](self).
@@ -229,6 +239,7 @@ pub(crate) struct Writer {
     parts: BytesMut,
     unwritten: BytesMut,
     key_hint: Bytes,
+    active: ActiveVersion,
 }
 
 impl Writer {
@@ -242,13 +253,21 @@ impl Writer {
             parts: BytesMut::new(),
             unwritten: BytesMut::new(),
             key_hint: Bytes::new(),
+            active: ActiveVersion::default(),
         }
+    }
+
+    /// Lets the writer use the formats of the active version. Otherwise each change keeps its own version.
+    pub(crate) fn with_version(self, active: ActiveVersion) -> Self {
+        Self { active, ..self }
     }
 
     pub(crate) async fn push(&mut self, io: &Io, change: &Change) -> Result<(), BackupError> {
         if self.unwritten.is_empty() && !change.is_row {
             self.key_hint = change.key.slice(..change.key.len().min(KEY_HINT_BYTES));
         }
+        #[cfg(feature = "next-version")]
+        let change = &crate::next::encode(change, self.active, self.head.end.commit_ms);
         pack(&mut self.unwritten, change);
         if self.unwritten.len() < self.part_bytes {
             return Ok(());
@@ -309,6 +328,35 @@ impl Changes {
     }
 
     pub(crate) async fn next(&mut self, io: &Io) -> Result<Option<Change>, BackupError> {
+        self.next_where(io, |_| true).await
+    }
+
+    /// Returns the next change that `is_wanted`. The others may be of a later version.
+    pub(crate) async fn next_where(
+        &mut self,
+        io: &Io,
+        is_wanted: impl Fn(&Change) -> bool,
+    ) -> Result<Option<Change>, BackupError> {
+        while let Some(change) = self.next_unchecked(io).await? {
+            if let Err(error) = ClusterVersion::new(change.version).check() {
+                if is_wanted(&change) {
+                    return Err(BackupError::Later(self.head.name.clone(), error));
+                }
+                continue;
+            }
+            #[cfg(feature = "next-version")]
+            let change = crate::next::decode(change);
+            if !change.is_possible(self.head.end) {
+                return Err(BackupError::invalid(&self.head.name, "it has an impossible change"));
+            }
+            if is_wanted(&change) {
+                return Ok(Some(change));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn next_unchecked(&mut self, io: &Io) -> Result<Option<Change>, BackupError> {
         while self.unread.is_empty() {
             let Some(part) = unpack::<Part>(&mut self.head.parts, &self.head.name)? else {
                 self.unread = std::mem::take(&mut self.head.tail);
@@ -320,11 +368,7 @@ impl Changes {
                 return Err(BackupError::invalid(&name, "it does not have the hash in its name"));
             }
         }
-        let change = unpack::<Change>(&mut self.unread, &self.head.name)?;
-        if change.as_ref().is_some_and(|change| !change.is_possible(self.head.end)) {
-            return Err(BackupError::invalid(&self.head.name, "it has an impossible change"));
-        }
-        Ok(change)
+        unpack(&mut self.unread, &self.head.name)
     }
 }
 

@@ -45,6 +45,7 @@ pub fn chain_samples() -> Vec<Vec<u8>> {
         };
         let value = Some(version.encode_to_vec().into());
         Change {
+            version: 0,
             revision,
             time_ms: revision.cast_unsigned(),
             is_row: false,
@@ -113,7 +114,8 @@ fn head(revision: i64, changes: &[Change]) -> Head {
     for change in changes {
         pack(&mut tail, change);
     }
-    let description = Some(crate::Description { keyspace, follow: None }.encode_to_vec().into());
+    let description =
+        Some(crate::Description { keyspace, ..Default::default() }.encode_to_vec().into());
     Head { end, description, bytes: tail.len() as u64, tail: tail.freeze(), ..Head::default() }
 }
 

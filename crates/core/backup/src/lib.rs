@@ -38,6 +38,8 @@ mod index;
 mod indexer;
 mod memory;
 mod names;
+#[cfg(feature = "next-version")]
+mod next;
 mod pace;
 mod presence;
 mod progress;
@@ -56,7 +58,7 @@ mod walk;
 mod write_back;
 
 pub use archive::{Archive, ChainInfo, Moment, Resolved, probe};
-pub use assignment::{Assignment, Leader, Target};
+pub use assignment::{ActiveVersion, Assignment, Leader, Target};
 pub use clock::CLOCK_TOLERANCE_MS;
 pub use coroutine::{Coroutine, CoroutineStep, Effect, EffectResult, Io, Running};
 pub use error::BackupError;

@@ -150,10 +150,7 @@ impl StateReader {
         let mut walk = Walk::new(&self.point, &self.base);
         while let Some(head) = walk.next(io).await? {
             let mut changes = Changes::new(&self.point.directory, &head);
-            while let Some(change) = changes.next(io).await? {
-                if !self.point.contains(&change) {
-                    continue;
-                }
+            while let Some(change) = changes.next_where(io, |one| self.point.contains(one)).await? {
                 if change.is_row {
                     if let Some(rows) = &mut rows {
                         rows.apply_row(&change, self.limits.rows_bytes)?;

@@ -531,7 +531,7 @@ impl Stream {
                 .then(|| visit.wanted.description.clone()),
             ..Head::default()
         };
-        let writer = Writer::new(&directory, head, &self.limits);
+        let writer = Writer::new(&directory, head, &self.limits).with_version(visit.wanted.version);
         let keyspace = Keyspace { range: self.range, state: visit.state.clone() };
         let work =
             async move |io| Work::Segment(keyspace.write_segment(&io, writer, uploaded, end).await);
@@ -559,7 +559,7 @@ impl Stream {
             description: Some(visit.wanted.description.clone()),
             ..Head::default()
         };
-        let writer = Writer::new(&directory, head, &self.limits);
+        let writer = Writer::new(&directory, head, &self.limits).with_version(visit.wanted.version);
         let keyspace = Keyspace { range: self.range, state: visit.state.clone() };
         let work = async move |io| Work::Base(keyspace.write_base(&io, writer, view).await);
         visit.actions.push(self.background.start(

@@ -110,7 +110,7 @@ impl Keyspace {
             }
             *read = index;
             bytes += key.len() + value.as_ref().map_or(0, bytes::Bytes::len);
-            changes.push(Change { revision, time_ms, is_row: true, key, value });
+            changes.push(Change { revision, time_ms, is_row: true, key, value, version: 0 });
         }
         *read = last;
         Ok(changes)
@@ -139,6 +139,7 @@ impl Keyspace {
                 is_row: false,
                 key: event.key,
                 value,
+                version: 0,
             });
         }
         Ok(changes)

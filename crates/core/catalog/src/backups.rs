@@ -308,7 +308,8 @@ impl Backups {
                     .into(),
             )
         });
-        let description = backup::Description { keyspace: description, follow };
+        let description = backup::Description { keyspace: description, follow, version: 0 };
+        let version = catalog.version_record()?;
         Ok(Some(Assignment {
             target: self.target(target),
             keyspace: keyspace.name.clone(),
@@ -317,6 +318,10 @@ impl Backups {
             recoveries: keyspace.recoveries,
             has_commit_wait: keyspace.settings.commit_wait(),
             description: description.encode_to_vec().into(),
+            version: backup::ActiveVersion {
+                version: version.active(),
+                since_ms: version.finalized_ms,
+            },
         }))
     }
 
@@ -489,6 +494,9 @@ fn hash(number: u64, text: &str) -> u64 {
 fn target_id(location: &Location) -> u64 {
     hash(location.key_id, &location.url)
 }
+
+impl crate::read::Record for BackupSettings {}
+impl crate::read::Record for BackupTarget {}
 
 pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Result<(), Error> {
     let action = BackupAction::try_from(change.action).map_err(|_| Error::NotCapable)?;

@@ -76,21 +76,21 @@ pub fn bootstrap_keyspace(
 /// # Errors
 /// [`Error::MemberNotFound`] if `node` is not part of the cluster, or if the state cannot be read.
 pub fn continue_alone(txn: &mut Transaction<'_>, node: u64) -> Result<(), Error> {
-    let NodeRecord {
-        name, peer_urls, client_urls, feature_level, locality, address_version, ..
-    } = nodes::existing(txn, node)?;
+    let NodeRecord { name, peer_urls, client_urls, versions, locality, address_version, .. } =
+        nodes::existing(txn, node)?;
     crate::backups::leave_archives(txn, node)?;
     let has_others = txn.nodes()?.iter().any(|other| other.id != node);
     // Skip ids even if this was the only node, because its disk may be an old copy. The clock is not needed: the cluster has new archives,
     // so its ids need no order relative to those of another recovery.
     crate::recovery_epochs::begin(txn, 0)?;
     crate::jobs::follow::inherit_all(txn, 0)?;
+    crate::upgrade::cancel_for_recovery(txn)?;
     for other in txn.node_records()? {
         nodes::put(txn, &other.removed())?;
     }
     let own =
         NodeRecord { id: node, name, peer_urls, client_urls, votes: true, ..NodeRecord::default() };
-    nodes::put(txn, &NodeRecord { feature_level, locality, address_version, ..own })?;
+    nodes::put(txn, &NodeRecord { versions, locality, address_version, ..own })?;
     for mut range in txn.descriptors(SYSTEM_RANGE, usize::MAX)? {
         let placement = &mut range.placement;
         placement.replicas.retain(|replica| replica.node == node);

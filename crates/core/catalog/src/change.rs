@@ -4,17 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use keyspace::{Error, Request, Response, Transaction};
 use placement::{Disk, Health, Node};
 use prost::Message;
 use proto::etcdserverpb as pb;
 
+use crate::read::has_skipped_fields;
 use crate::splits_and_merges::{self, SplitMergeRequest};
 use crate::{
     AdministratorsChange, BackupChange, Catalog as _, Dependents, EventReport, Incident, JobChange,
     KeyspaceChange, NodeChange, NodeRecord, Publish, RangeChanges, RangeMove, Relocation,
-    SettingsChange, administrators, backups, events, incidents, jobs, keyspaces, manual, members,
-    nodes, ranges, settings,
+    SettingsChange, UpgradeChange, administrators, backups, events, incidents, jobs, keyspaces,
+    manual, members, nodes, ranges, settings, upgrade,
 };
 
 /// A change that etcd's API does not have.
@@ -59,11 +61,14 @@ pub enum Change {
     /// A job or a mirror has harmed a node.
     #[prost(message, tag = "13")]
     Incident(Incident),
+    /// Begins or cancels the finalization of an upgrade.
+    #[prost(message, tag = "14")]
+    Upgrade(UpgradeChange),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct Encoded {
-    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
     change: Option<Change>,
 }
 
@@ -97,6 +102,7 @@ requests! {
     BackupChange => Backup,
     Relocation => Relocation,
     Incident => Incident,
+    UpgradeChange => Upgrade,
 }
 
 /// The limits of a cluster. Those of the catalog's leader apply.
@@ -232,10 +238,6 @@ impl Editor<'_, '_> {
         };
         Ok(self.txn.node_records()?.iter().map(observed).collect())
     }
-
-    pub(crate) fn require_upgrade(&self) -> Result<(), Error> {
-        if self.txn.is_upgraded()? { Ok(()) } else { Err(Error::UpgradeUnfinished) }
-    }
 }
 
 /// Evaluates a request that [concerns the cluster](Request::concerns_cluster). The caller has checked the permission.
@@ -251,13 +253,26 @@ pub fn evaluate(
     let mut editor = Editor { txn, facts, limits, votes: None };
     jobs::notice_forced_removals(&mut editor)?;
     let response = match request {
-        Request::Catalog(bytes) => {
-            let change = Encoded::decode(bytes.clone()).ok().and_then(|encoded| encoded.change);
-            change_records(&mut editor, change.ok_or(Error::NotCapable)?)?
-        }
+        Request::Catalog(bytes) => change_records(&mut editor, decode(bytes)?)?,
         request => change_members(&mut editor, request)?,
     };
+    upgrade::advance(&mut editor)?;
     Ok(Outcome { response, votes: editor.votes })
+}
+
+/// Decodes a change, and refuses one with unknown fields. A node of a later release may have forwarded a new option, and a leader that
+/// dropped it would report success without the result (U4).
+#[cfg_attr(feature = "broken", broken::variants)]
+fn decode(bytes: &Bytes) -> Result<Change, Error> {
+    let mut encoded = Encoded::decode(bytes.clone()).map_err(|_| Error::NotCapable)?;
+    #[cfg(feature = "next-version")]
+    crate::next::forget_in_change(&mut encoded.change);
+    let is_complete = !has_skipped_fields(&encoded, bytes.len());
+    // broken OldLeaderDropsField: let is_complete = true;
+    if !is_complete {
+        return Err(Error::UpgradeUnfinished);
+    }
+    encoded.change.take().ok_or(Error::NotCapable)
 }
 
 fn change_records(editor: &mut Editor<'_, '_>, change: Change) -> Result<Option<Response>, Error> {
@@ -279,6 +294,7 @@ fn change_records(editor: &mut Editor<'_, '_>, change: Change) -> Result<Option<
         Change::Backup(change) => backups::change(editor, *change)?,
         Change::Relocation(relocation) => relocation.store(editor)?,
         Change::Incident(incident) => incidents::report(editor, incident)?,
+        Change::Upgrade(change) => upgrade::change(editor, change)?,
         Change::Events(report) => events::report(editor, report)?,
         Change::Administrators(change) => administrators::change(editor.txn, &change)?,
     }

@@ -26,7 +26,7 @@ pub struct Event {
     /// When it has happened, in seconds since 1970.
     #[prost(uint64, tag = "2")]
     pub time_s: u64,
-    /// One word for its subject: `node`, `keyspace`, `move`, `split`, `merge`, `job`, `settings`, `admin`, `problem` or `resolved`.
+    /// One word for its subject: `node`, `keyspace`, `move`, `split`, `merge`, `job`, `settings`, `upgrade`, `admin`, `problem` or `resolved`.
     #[prost(string, tag = "3")]
     pub kind: String,
     /// What has happened, with the names of nodes and keyspaces.

@@ -9,9 +9,10 @@ pub(crate) const ADMINISTRATORS: Bytes = Bytes::from_static(b"administrators");
 pub(crate) const BACKUPS: Bytes = Bytes::from_static(b"backups");
 pub(crate) const COUNTS: Bytes = Bytes::from_static(b"counts");
 pub(crate) const SETTINGS: Bytes = Bytes::from_static(b"settings");
+pub(crate) const VERSION: Bytes = Bytes::from_static(b"version");
 pub(crate) const DISCOVERY: &str = "discovery/";
 pub(crate) const EVENTS: &str = "events/";
-pub(crate) const BOOTSTRAP_ROWS: &str = "founding-rows/";
+pub(crate) const BOOTSTRAP_ROWS: &str = "bootstrap-rows/";
 pub(crate) const PORTS: &str = "ports/";
 pub(crate) const ENDED_JOBS: &str = "jobs/ended/";
 pub(crate) const RUNNING_JOBS: &str = "jobs/running/";
@@ -38,7 +39,7 @@ fn number(prefix: &str, key: &[u8]) -> Option<u64> {
 /// What a record describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// Any node, or the settings.
+    /// Any node, the settings, or the cluster version.
     Node,
     /// This keyspace.
     Keyspace(KeyspaceId),
@@ -59,7 +60,7 @@ impl Subject {
             .or_else(|| number(KEYSPACES, key).map(KeyspaceId).map(Self::Keyspace))
             .or_else(|| number(RUNNING_JOBS, key).map(Self::Job))
             .or_else(|| number(NODES, key).map(|_| Self::Node))
-            .or_else(|| (key == SETTINGS || key == BACKUPS).then_some(Self::Node))
+            .or_else(|| (key == SETTINGS || key == BACKUPS || key == VERSION).then_some(Self::Node))
             .or_else(|| number(EVENTS, key).map(|_| Self::Event))
     }
 }

@@ -546,7 +546,6 @@ pub(crate) fn prepare(
     };
     set_boundaries(editor.txn, &mut keyspace, change)?;
     let was_used = take_name(editor, &mut keyspace, change, found)?;
-    editor.require_upgrade()?;
     // Check the source first. If one of its ranges is lost, its rules may match no node either, but the loss is the more helpful error.
     if let Some(load) = &change.load {
         jobs::check_source(editor, load, &keyspace)?;
@@ -611,4 +610,11 @@ fn create(
         placement::first_placement(id, rules, &nodes).ok_or(Error::NoSuitableNode)
     };
     ranges::replace_with(editor.txn, &mut keyspace, place).map(|_| Response::Stored)
+}
+
+impl crate::read::Record for Keyspace {
+    fn has_known_values(&self) -> bool {
+        KeyspacePhase::is_valid(self.phase)
+            && self.splits_and_merges.queue.iter().all(crate::SplitMergeRequest::has_known_reason)
+    }
 }

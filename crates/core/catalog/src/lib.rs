@@ -14,10 +14,10 @@
 //! |---|---|
 //! | `administrators` | the [`CopiedAdministrators`] |
 //! | `backups` | the [`BackupSettings`] |
+//! | `bootstrap-rows/` id | the [first row](Catalog::bootstrap_row) of a range whose span or layout has changed since |
 //! | `counts` | the [`Counts`] |
 //! | `discovery/` name | the name of a keyspace that is published in DNS, or may run health checks |
 //! | `events/` id | one of the recent [`Event`]s |
-//! | `founding-rows/` id | the [first row](Catalog::bootstrap_row) of a range whose span or layout has changed since |
 //! | `jobs/running/` id, `jobs/ended/` id | a [`Job`] |
 //! | `keyspaces/` id | a [`Keyspace`] |
 //! | `names/` name | the id of a keyspace |
@@ -28,6 +28,7 @@
 //! | `targets/` id | a [`BackupTarget`] |
 //! | `tokens/` hash | when a join token expires, in seconds since 1970 |
 //! | `used-names/` number | a part of a Bloom filter with the names of deleted keyspaces |
+//! | `version` | the [`VersionRecord`] |
 //!
 //! Ids and numbers have 16 hexadecimal digits. [`Catalog`] reads the records.
 //!
@@ -53,6 +54,8 @@ mod keyspaces;
 mod manual;
 mod members;
 mod networks;
+#[cfg(feature = "next-version")]
+mod next;
 mod nodes;
 mod ranges;
 mod read;
@@ -64,6 +67,8 @@ mod settings;
 mod spans;
 mod splits_and_merges;
 mod state;
+mod upgrade;
+mod upgrade_stage;
 mod used_names;
 
 pub use administrators::{AdministratorsChange, CopiedAdministrators};
@@ -93,7 +98,7 @@ pub use keyspaces::{
 pub use manual::RangeMove;
 pub use members::{cluster_id, member_id};
 pub use networks::{Networks, NetworksError};
-pub use nodes::{FEATURE_LEVEL, NodeAction, NodeChange, NodeRecord, Publish};
+pub use nodes::{NodeAction, NodeChange, NodeRecord, Publish};
 pub use proto::quorate::v1::{KeyspaceSettings, SplitMode};
 pub use ranges::{
     Converged, FIRST_DEFAULT_RANGE, LogEnd, Placed, RangeChange, RangeChanges, RangeDescriptor,
@@ -112,3 +117,5 @@ pub use splits_and_merges::{
     SplitsAndMerges,
 };
 pub use state::{KeyspaceState, Refusal};
+pub use upgrade::{NodeVersions, UpgradeAction, UpgradeChange, VersionRecord};
+pub use upgrade_stage::{Upgrade, UpgradeStage};

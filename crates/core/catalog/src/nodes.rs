@@ -15,12 +15,9 @@ use crate::change::Editor;
 use crate::members::Members;
 use crate::read::{record, store};
 use crate::{
-    Catalog as _, KeyspaceChange, VoteChange, Work, all_members, events, expected_nodes, keys,
-    keyspaces, member_id, members,
+    Catalog as _, KeyspaceChange, NodeVersions, VoteChange, Work, all_members, events,
+    expected_nodes, keys, keyspaces, member_id, members, upgrade,
 };
-
-/// Increases with each feature that all nodes must know before a cluster uses it.
-pub const FEATURE_LEVEL: u32 = 1;
 
 /// The record of a node. A removed node keeps its record, so that its id is never used again: the node may have voted under that id.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -37,9 +34,9 @@ pub struct NodeRecord {
     /// The URLs for clients. Empty if the node has never served any.
     #[prost(string, repeated, tag = "4")]
     pub client_urls: Vec<String>,
-    /// See [`Publish::feature_level`].
-    #[prost(uint32, tag = "5")]
-    pub feature_level: u32,
+    /// Its release, and the version of its data directory. Absent if the node has never started.
+    #[prost(message, optional, tag = "5")]
+    pub versions: Option<NodeVersions>,
     /// See [`Node::locality`].
     #[prost(string, repeated, tag = "6")]
     pub locality: Vec<String>,
@@ -109,12 +106,13 @@ impl NodeRecord {
         pb::Member { id, name, peer_urls, client_urls, is_learner }
     }
 
-    /// Whether the node has finalized its upgrade to this version. A node that has never served clients counts as upgraded.
-    pub(crate) fn is_upgraded(&self) -> bool {
-        self.client_urls.is_empty() || self.feature_level >= FEATURE_LEVEL
+    /// Its name, or its id in hexadecimal while it has none.
+    #[must_use]
+    pub fn label(&self) -> String {
+        self.node().label()
     }
 
-    /// Whether the record contains what a node has published. An older leader drops the fields that it does not know.
+    /// Whether the record contains what a node has published.
     #[must_use]
     pub fn includes(&self, publish: &Publish) -> bool {
         *self == self.clone().with(publish.clone())
@@ -124,9 +122,9 @@ impl NodeRecord {
         if self.peer_urls.iter().any(|url| publish.peer_urls.contains(url)) {
             self.former_peer_urls.clear();
         }
-        let Publish { name, client_urls, feature_level, locality, .. } = publish;
+        let Publish { name, client_urls, versions, locality, .. } = publish;
         let locality = if locality.is_empty() { self.locality } else { locality };
-        Self { name, client_urls, feature_level, locality, ..self }
+        Self { name, client_urls, versions: versions.or(self.versions), locality, ..self }
     }
 }
 
@@ -142,9 +140,9 @@ pub struct Publish {
     /// The URLs for clients.
     #[prost(string, repeated, tag = "3")]
     pub client_urls: Vec<String>,
-    /// The [`FEATURE_LEVEL`] of its version, or a lower one while its upgrade can still be rolled back.
-    #[prost(uint32, tag = "4")]
-    pub feature_level: u32,
+    /// The core of the node fills this in. If it is absent, the node keeps its stored versions.
+    #[prost(message, optional, tag = "4")]
+    pub versions: Option<NodeVersions>,
     /// See [`Node::locality`]. If this is empty, the node keeps its stored locality.
     #[prost(string, repeated, tag = "5")]
     pub locality: Vec<String>,
@@ -233,6 +231,12 @@ pub(crate) fn existing(txn: &Transaction<'_>, id: u64) -> Result<NodeRecord, Err
 
 pub(crate) fn publish(editor: &mut Editor<'_, '_>, publish: Publish) -> Result<(), Error> {
     let node = existing(editor.txn, publish.node)?;
+    if let Some(own) = &publish.versions {
+        if node.versions.as_ref().is_some_and(|before| before.release != own.release) {
+            node.record(editor, &format!("runs release {}", own.release))?;
+        }
+        upgrade::observe(editor, own)?;
+    }
     let (is_new, node) = (node.name.is_empty(), node.with(publish));
     put(editor.txn, &node)?;
     expected_nodes::grow(editor, node.id)?;
@@ -264,7 +268,6 @@ pub(crate) fn delete_tokens(
 
 pub(crate) fn change(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
     let action = NodeAction::try_from(change.action).map_err(|_| Error::NotCapable)?;
-    editor.require_upgrade()?;
     let id = change.id;
     match action {
         NodeAction::Drain => drain(editor, change),

@@ -664,3 +664,9 @@ fn count_log_end(range: &mut RangeDescriptor, log: LogEnd, nodes: &[Node]) {
         }
     }
 }
+
+impl crate::read::Record for RangeDescriptor {
+    fn has_known_values(&self) -> bool {
+        Refusal::is_valid(self.refusal) && self.placement.has_known_values()
+    }
+}

@@ -14,7 +14,7 @@ use proto::etcdserverpb as pb;
 use crate::splits_and_merges::BootstrapRow;
 use crate::{
     CopiedAdministrators, Event, Job, Keyspace, KeyspaceId, NodeRecord, Placed, RangeDescriptor,
-    SYSTEM_RANGE, Settings, keys, used_names,
+    SYSTEM_RANGE, Settings, VersionRecord, keys, used_names,
 };
 
 /// The last ids that were assigned, and the numbers of records. No id is used twice.
@@ -212,9 +212,9 @@ pub trait Catalog {
         Ok(self.node_records()?.into_iter().map(NodeRecord::member).collect())
     }
 
-    /// Whether all nodes have finalized their upgrade to this version.
-    fn is_upgraded(&self) -> Result<bool, Error> {
-        Ok(self.node_records()?.iter().all(NodeRecord::is_upgraded))
+    /// The cluster version.
+    fn version_record(&self) -> Result<VersionRecord, Error> {
+        Ok(record(self, &keys::VERSION)?.unwrap_or_default())
     }
 
     /// Which administrators of `default` are the users of the catalog.
@@ -224,7 +224,10 @@ pub trait Catalog {
 
     /// The settings of the placement controller.
     fn settings(&self) -> Result<Settings, Error> {
-        Ok(record(self, &keys::SETTINGS)?.unwrap_or_default())
+        let settings = record(self, &keys::SETTINGS)?;
+        #[cfg(feature = "next-version")]
+        settings.map(crate::next::check_known).transpose()?;
+        Ok(settings.unwrap_or_default())
     }
 
     /// Up to `limit` of the recent events whose ids follow `after`, in order.
@@ -291,11 +294,42 @@ fn invalid(what: &str) -> Error {
     Error::Storage(format!("the catalog has an invalid record of {what}"))
 }
 
-fn decode<M: Message + Default>(key: &[u8], value: Bytes) -> Result<M, Error> {
-    M::decode(value).map_err(|_| invalid(&mvcc::shown_key(key)))
+pub(crate) fn of_later_release(key: &[u8]) -> Error {
+    let key = mvcc::shown_key(key);
+    Error::Storage(format!("the record {key} of the catalog has a field of a later release"))
 }
 
-pub(crate) fn record<M: Message + Default>(
+/// Whether the decoder has skipped unknown fields. The encoding must come from a node, because only then is it the shortest one.
+pub(crate) fn has_skipped_fields(decoded: &impl Message, encoded_bytes: usize) -> bool {
+    decoded.encoded_len() < encoded_bytes
+}
+
+/// A message that the catalog stores under a key.
+pub(crate) trait Record: Message + Default {
+    /// Whether this release knows the value of each enum. A getter would return the default instead, such as `Ready`.
+    fn has_known_values(&self) -> bool {
+        true
+    }
+}
+
+impl Record for u64 {}
+impl Record for String {}
+impl Record for Counts {}
+impl Record for CopiedAdministrators {}
+impl Record for Event {}
+impl Record for crate::splits_and_merges::BootstrapRow {}
+impl Record for NodeRecord {}
+impl Record for crate::VersionRecord {}
+
+/// Refuses a record with unknown fields, because a leader would drop them when it writes the record again (U4).
+fn decode<M: Record>(key: &[u8], value: Bytes) -> Result<M, Error> {
+    let bytes = value.len();
+    let record = M::decode(value).map_err(|_| invalid(&mvcc::shown_key(key)))?;
+    let is_known = !has_skipped_fields(&record, bytes) && record.has_known_values();
+    if is_known { Ok(record) } else { Err(of_later_release(key)) }
+}
+
+pub(crate) fn record<M: Record>(
     catalog: &(impl Catalog + ?Sized),
     key: &[u8],
 ) -> Result<Option<M>, Error> {
@@ -303,7 +337,7 @@ pub(crate) fn record<M: Message + Default>(
 }
 
 /// Up to `limit` records with this prefix, from the key `start` on.
-pub(crate) fn records<M: Message + Default>(
+pub(crate) fn records<M: Record>(
     catalog: &(impl Catalog + ?Sized),
     prefix: &str,
     start: Bytes,
@@ -313,7 +347,7 @@ pub(crate) fn records<M: Message + Default>(
     catalog.values(&span, limit)?.into_iter().map(|(key, value)| decode(&key, value)).collect()
 }
 
-pub(crate) fn all<M: Message + Default>(
+pub(crate) fn all<M: Record>(
     catalog: &(impl Catalog + ?Sized),
     prefix: &str,
 ) -> Result<Vec<M>, Error> {
@@ -390,6 +424,9 @@ pub fn check_records(view: &View) -> Result<(), Error> {
             && replicas.iter().all(|replica| replica.id != 0 && is_unique(replica));
         require(is_valid, "a range")?;
     }
+    let version = view.version_record()?;
+    let rises = version.proposed().is_none_or(|proposed| proposed > version.target());
+    require(version.active() <= version.target() && rises, "the cluster version")?;
     crate::Backups::of(view)?;
     view.administrators().map(drop)
 }

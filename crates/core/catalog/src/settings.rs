@@ -33,6 +33,10 @@ pub struct Settings {
     /// Whether the cluster waits for the restore of a lost one.
     #[prost(enumeration = "RestoreWait", tag = "12")]
     pub restore_wait: i32,
+    /// A field of the next version, which only tests have. It only rises.
+    #[cfg(feature = "next-version")]
+    #[prost(uint64, tag = "1000")]
+    pub next: u64,
 }
 
 /// A cluster that is bootstrapped with the URL of a backup may replace a lost one, so it does not serve `default` at first.
@@ -114,9 +118,15 @@ pub struct SettingsChange {
     /// Raises [`Settings::restore_wait`] to this value.
     #[prost(enumeration = "RestoreWait", tag = "12")]
     pub restore_wait: i32,
+    /// A field of the next version, which only tests have. It only rises.
+    #[cfg(feature = "next-version")]
+    #[prost(uint64, tag = "1000")]
+    pub next: u64,
 }
 
 pub(crate) fn change(editor: &mut Editor<'_, '_>, change: SettingsChange) -> Result<(), Error> {
+    #[cfg(feature = "next-version")]
+    crate::next::change(editor, change)?;
     if let Some(expected) = change.expected_nodes {
         crate::expected_nodes::set(editor, expected)?;
     }
@@ -164,4 +174,10 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: SettingsChange) -> Res
     }
     store(editor.txn, &keys::SETTINGS, &settings)?;
     events::record(editor, "settings", changes.join(", "))
+}
+
+impl crate::read::Record for Settings {
+    fn has_known_values(&self) -> bool {
+        RestoreWait::is_valid(self.restore_wait)
+    }
 }

@@ -16,6 +16,7 @@
 //! | `controller` | on the leader of the catalog: where replicas and leaders should be |
 //! | `busy` | for the controller: which split keyspaces spread by their load |
 //! | `jobs` | which copies and restores this node writes |
+//! | `upgrade` | when this node confirms or stores a cluster version |
 //! | `problems` | what an operator should know |
 //! | `disk` | whether a disk is full, when memtable flushes begin, and how fast background work runs |
 //!
@@ -36,12 +37,14 @@ mod jobs;
 mod nodes;
 mod problems;
 mod reports;
+mod upgrade;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catalog::{Catalog as _, KeyspaceId, Publish, RangeRef};
+use cluster_version::DirectoryVersion;
 use keyspace::times::ClockReading;
 use keyspace::{Error, Request};
 use multiraft::{NodeId, RangeId, WriteId};
@@ -55,6 +58,7 @@ use jobs::Jobs;
 use nodes::observer::Observer;
 use nodes::quorum::QuorumWatch;
 use problems::Problems;
+use upgrade::Upgrade;
 
 pub use bounds::ClockBound;
 pub use controller::{LOAD_INTERVAL, is_large, notable};
@@ -126,6 +130,8 @@ pub struct Config {
     pub request_timeout: Duration,
     /// When memtable flushes are due.
     pub memtable_flushes: MemtableFlushConfig,
+    /// What the data directory says at the start.
+    pub directory_version: DirectoryVersion,
 }
 
 /// The state of this node's replica of the catalog.
@@ -164,6 +170,8 @@ pub enum Command {
     Load(Box<Permit>, Option<View>),
     /// Shows the changed [nodes](NodeView::nodes) to the frontends.
     ShowNodes,
+    /// Writes the version of the data directory durably, and then calls [`Control::version_stored`].
+    StoreVersion(DirectoryVersion),
 }
 
 /// The result of a [`Command::Run`].
@@ -213,6 +221,7 @@ pub struct Control {
     controller: Controller,
     jobs: Jobs,
     problems: Problems,
+    upgrade: Upgrade,
     commands: Vec<Command>,
 }
 
@@ -234,6 +243,7 @@ impl Control {
             controller: Controller::default(),
             jobs: Jobs::default(),
             problems: Problems::default(),
+            upgrade: Upgrade::new(config.directory_version),
             commands: Vec::new(),
             known: Known { config, catalog, leadership: Leadership::default(), view },
         }
@@ -254,6 +264,10 @@ impl Control {
         jobs: Option<&BTreeSet<u64>>,
     ) -> Result<(), Error> {
         self.observer.deleted_keyspaces = catalog.view().counts()?.deleted_keyspaces();
+        self.upgrade.record = catalog.view().version_record()?;
+        self.known.view.cluster_version =
+            self.upgrade.record.active().max(cluster_version::supported().oldest);
+        self.commands.extend(self.upgrade.next_write(now));
         self.known.catalog = catalog;
         self.controller.is_outdated = true;
         self.problems.is_outdated = true;
@@ -578,9 +592,23 @@ impl Control {
         Ok(())
     }
 
-    /// Resends the description if the catalog lacks it, and ends the restores whose client has not come.
+    /// Resends the description if the catalog lacks it, continues a finalization, and ends the restores whose client has not come.
     pub fn reconcile_jobs(&mut self, now: Duration) -> Result<(), Error> {
+        self.commands.extend(self.upgrade.next_write(now));
+        self.commands.extend(self.upgrade.reconcile(self.known.at(now)));
+        if let Some(description) = &mut self.jobs.description {
+            description.versions = Some(self.upgrade.published());
+        }
         self.jobs.reconcile(self.known.at(now), &mut self.commands)
+    }
+
+    /// The result of a [`Command::StoreVersion`]. After a failure, control repeats it later.
+    ///
+    /// # Panics
+    /// If there was none.
+    pub fn version_stored(&mut self, now: Duration, is_durable: bool) -> Result<(), Error> {
+        self.upgrade.write_ended(self.known.at(now), is_durable);
+        self.reconcile_jobs(now)
     }
 
     /// The result of a [`Command::ReadSource`]: the state, and the size of its keyspace in bytes.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cluster_version::ClusterVersion;
 use multiraft::NodeId;
 use mvcc::engine::LsmCompactionMode;
 
@@ -33,6 +34,8 @@ pub struct NodeView {
     pub clock_origin: Option<Duration>,
     /// The clock for commit-wait.
     pub clock: ClockBound,
+    /// The active cluster version. It may be outdated, which does no harm, because all nodes also read the earlier formats.
+    pub cluster_version: ClusterVersion,
     /// What a shard must react to.
     pub marks: Marks,
 }
@@ -79,6 +82,7 @@ impl NodeView {
             unix_time_s: 0,
             clock_origin: None,
             clock: ClockBound::default(),
+            cluster_version: cluster_version::supported().oldest,
             marks: Marks::default(),
         }
     }

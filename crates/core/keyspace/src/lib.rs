@@ -96,6 +96,8 @@ mod limits;
 mod long;
 mod machine;
 mod meta;
+#[cfg(feature = "next-version")]
+mod next;
 mod preview;
 pub mod protected_revision;
 mod read;

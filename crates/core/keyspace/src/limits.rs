@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use cluster_version::ClusterVersion;
+
 /// Limits for requests and for the resources that they use. The defaults are those of etcd if etcd has the limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -54,6 +56,8 @@ pub struct Limits {
     pub stream_chunk_bytes: usize,
     /// The maximum size of the keys and values that one step of a merge moves. A larger record gets a step of its own.
     pub merge_step_bytes: usize,
+    /// The active version of the cluster. A leader writes nothing that needs a later one.
+    pub cluster_version: ClusterVersion,
 }
 
 impl Default for Limits {
@@ -80,6 +84,7 @@ impl Default for Limits {
             response_bytes_max: 1 << 30,
             stream_chunk_bytes: 1 << 20,
             merge_step_bytes: 1 << 20,
+            cluster_version: ClusterVersion::FIRST,
         }
     }
 }

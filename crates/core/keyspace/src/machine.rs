@@ -305,6 +305,15 @@ impl<E: Engine> Machine<E> {
         self.recoveries = count;
     }
 
+    /// Replaces [`Limits::cluster_version`].
+    #[inline]
+    pub fn set_cluster_version(&mut self, version: cluster_version::ClusterVersion) {
+        self.config.limits.cluster_version = version;
+        if let Some(leading) = &mut self.leading {
+            leading.overlay.cluster_version = version;
+        }
+    }
+
     /// Replaces [`Limits::quota_bytes`].
     pub fn set_quota(&mut self, bytes: Option<u64>) {
         self.config.limits.quota_bytes = bytes;
@@ -345,7 +354,7 @@ impl<E: Engine> Machine<E> {
         }
         self.leading = Some(Leading {
             term,
-            overlay: Overlay::default(),
+            overlay: Overlay::new(self.config.limits.cluster_version),
             keyspace,
             long: None,
             clock,

@@ -12,9 +12,9 @@
 //! | `copy` | a `UInt64Value`: the epoch of the last [`Replay`](crate::replay::Replay); absent unless the keyspace follows a source |
 //! | `floor` | the [token floor](crate::guards::token_floor); absent unless the keyspace has gone back in time |
 //! | `guards` | the [`Guards`](crate::guards::Guards); absent if there are none |
-//! | `kept/journal/` index | the changes of leases, users and roles in this log entry |
-//! | `kept/protection` | the [`ProtectedRevision`](crate::protected_revision::ProtectedRevision) |
-//! | `kept/trimmed` | how far the journal is removed |
+//! | `protected/journal/` index | the changes of leases, users and roles in this log entry |
+//! | `protected/revision` | the [`ProtectedRevision`](crate::protected_revision::ProtectedRevision) |
+//! | `protected/trimmed` | how far the journal is removed |
 //! | `lease/` lease | a [`LeaseRow`] |
 //! | `lineage` | the [`Lineage`](crate::timelines::Lineage); absent unless the keyspace has forked, or has followed a source |
 //! | `replicas` | a `UInt64Value`: see [`Machine::change_replicas`](crate::Machine::change_replicas) |
@@ -41,9 +41,9 @@ pub(crate) const COPY: &[u8] = b"copy";
 pub(crate) const TOKEN_FLOOR: &[u8] = b"floor";
 pub(crate) const GUARDS: &[u8] = b"guards";
 pub(crate) const GENERATION: &[u8] = b"replicas";
-pub(crate) const JOURNAL: &[u8] = b"kept/journal/";
-pub(crate) const PROTECTED_REVISION: &[u8] = b"kept/protection";
-pub(crate) const TRIMMED: &[u8] = b"kept/trimmed";
+pub(crate) const JOURNAL: &[u8] = b"protected/journal/";
+pub(crate) const PROTECTED_REVISION: &[u8] = b"protected/revision";
+pub(crate) const TRIMMED: &[u8] = b"protected/trimmed";
 pub(crate) const LEASES: &[u8] = b"lease/";
 pub(crate) const LINEAGE: &[u8] = b"lineage";
 pub(crate) const TIMES: &[u8] = b"time/";

@@ -139,6 +139,9 @@ pub struct Follow {
     /// The [bump](keyspace::timelines::Fork::bump) of a forced promotion.
     #[prost(uint64, optional, tag = "19")]
     pub bump: Option<u64>,
+    /// The cluster version of the source at the last report, or 0 for an etcd.
+    #[prost(uint32, tag = "20")]
+    pub source_version: u32,
 }
 
 /// A request to change the record.
@@ -171,6 +174,9 @@ pub struct Change {
     /// For [`Action::Force`].
     #[prost(uint64, optional, tag = "9")]
     pub bump: Option<u64>,
+    /// For [`Action::Progress`], together with `source_settings`.
+    #[prost(uint32, tag = "10")]
+    pub source_version: u32,
 }
 
 /// The kinds of changes. An administrator asks for the first three, and the job for the others.
@@ -355,6 +361,9 @@ impl Follow {
                 }
                 self.revision = change.revision;
                 self.source_revision = change.source_revision;
+                if change.source_settings.is_some() {
+                    self.source_version = change.source_version;
+                }
                 self.source_settings =
                     change.source_settings.clone().or(self.source_settings.take());
                 self.trouble =

@@ -7,19 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catalog::{Catalog as _, InitialMember, SYSTEM_RANGE};
+use catalog::{Catalog as _, InitialMember, Relocation, SYSTEM_RANGE};
 use multiraft::RangeId;
 use multiraft::liveness::Record;
 use mvcc::OpenError;
 use mvcc::engine::partition::Partition;
 use mvcc::engine::{Engine, EngineError};
+use prost::Message as _;
 use raft::multi::GroupId;
 use raft::{
     Entry, HardState, LogIndex, LogPosition, Membership, Payload, ReplicaId, RestoreError,
     Restored, Term,
 };
-use storage::Log;
 use storage::log::{GroupWrite, RecoveredGroup};
+use storage::{DataDirError, Log, SideFiles};
 use vfs::Disk;
 
 use crate::membership_row;
@@ -51,6 +52,32 @@ fn corrupt(error: impl std::fmt::Display) -> BootError {
 
 fn log_error(error: impl std::fmt::Display) -> BootError {
     BootError::Log(error.to_string())
+}
+
+/// The side file with the encoded [`Relocation`].
+pub const RELOCATION_FILE: &str = "relocation";
+
+/// Reads what an operator has told a node while it was stopped.
+///
+/// # Errors
+/// Those of the side file.
+pub fn read_relocation<D: Disk>(files: &SideFiles<D>) -> Result<Relocation, DataDirError> {
+    let content = files.read(RELOCATION_FILE)?.unwrap_or_default();
+    Relocation::decode(&content[..]).map_err(|_| DataDirError::Corrupted {
+        path: files.path(RELOCATION_FILE),
+        what: "it has no relocation",
+    })
+}
+
+/// Stores a relocation durably.
+///
+/// # Errors
+/// Those of the side file.
+pub fn write_relocation<D: Disk>(
+    files: &SideFiles<D>,
+    relocation: &Relocation,
+) -> Result<(), DataDirError> {
+    files.write(RELOCATION_FILE, &relocation.encode_to_vec())
 }
 
 /// The group of the log that contains the store's liveness record. No range uses this number.

@@ -103,6 +103,8 @@ pub struct CoreConfig {
     pub memtable_flushes: MemtableFlushConfig,
     /// What an operator has told this node while it was stopped.
     pub relocation: catalog::Relocation,
+    /// What the data directory says about its version.
+    pub directory_version: cluster_version::DirectoryVersion,
 }
 
 impl CoreConfig {
@@ -116,6 +118,7 @@ impl CoreConfig {
             election_timeout: self.replica.election_timeout,
             request_timeout: self.settings.request_timeout,
             memtable_flushes: self.memtable_flushes,
+            directory_version: self.directory_version,
         }
     }
 

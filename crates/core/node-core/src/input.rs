@@ -94,6 +94,8 @@ pub enum NodeInput {
     /// These nodes are lost for ever. If the system range needs them for a quorum, this node removes their replicas by force, and
     /// the next leader begins a [recovery](catalog::Recovery). The answer is in [`Output::ready`].
     Recover(Token, Vec<NodeId>),
+    /// The write of [`Output::store_version`] has ended. The value says whether it is durable.
+    VersionStored(bool),
     /// The state engine was defragmented. The states must release its old files.
     StateMoved,
     /// A peer has refused a connection, because this member was removed from the cluster.

@@ -54,6 +54,8 @@ pub mod fuzzing;
 mod imported;
 mod input;
 mod jobs;
+#[cfg(feature = "next-version")]
+mod next;
 mod output;
 mod peers;
 mod problems;
@@ -65,8 +67,6 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod timers;
-#[cfg(any(test, feature = "versions"))]
-pub mod versions;
 pub mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -158,6 +158,9 @@ pub enum Fatal {
          a quorum of other nodes, see \"A disk was rolled back\" in docs/guides/runbooks.md"
     )]
     RolledBack,
+    /// This release does not support the version of the cluster.
+    #[error("the cluster {0}")]
+    Version(#[from] cluster_version::Unsupported),
     /// The driver has passed an input for the first shard to another one, or a node state update to the first shard.
     #[error("a shard has received an input that is meant for another shard")]
     WrongShard,
@@ -343,6 +346,7 @@ impl<E: Engine> Shard<E> {
         let group = self.groups.get_mut(range)?;
         self.touched.insert(range);
         self.stepped.insert(range);
+        group.machine.set_cluster_version(self.shared.node.cluster_version);
         if range != SYSTEM_RANGE {
             group.machine.set_clock(self.shared.node.clock_origin);
             group.machine.set_commit_wait(group.commit_wait, self.shared.node.clock.usable());

@@ -187,6 +187,8 @@ pub struct Output<E: Engine> {
     pub problems: Option<Vec<super::Problem>>,
     /// Changes of [`CoreConfig::crashes`](super::CoreConfig::crashes). The driver must store them before the next turn.
     pub crashes: Vec<(RangeId, Option<super::Crashes>)>,
+    /// The driver must write this to the data directory, and answer with [`NodeInput::VersionStored`](super::NodeInput::VersionStored).
+    pub store_version: Option<cluster_version::DirectoryVersion>,
     /// The only range that replays its log. If the process is killed now, that range is the likely cause.
     pub replayed_alone: Option<RangeId>,
     /// The driver must now measure the wall-clock time, the size of the state and the free disk space, and report them.
@@ -225,6 +227,7 @@ impl<E: Engine> Default for Output<E> {
             nodes: None,
             problems: None,
             crashes: Vec::new(),
+            store_version: None,
             replayed_alone: None,
             peers: None,
             rolled_back: Vec::new(),

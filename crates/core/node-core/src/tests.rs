@@ -159,6 +159,7 @@ fn shards_on(
 fn config(node: u64, limits: keyspace::Limits) -> CoreConfig {
     let state = mvcc::Limits { memtable_root_bits: 4, ..mvcc::Limits::default() };
     CoreConfig {
+        directory_version: Default::default(),
         relocation: catalog::Relocation::default(),
         node: NodeId(node),
         settings: super::CoreSettings {

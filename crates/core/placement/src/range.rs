@@ -173,6 +173,13 @@ impl Replica {
 }
 
 impl Placement {
+    /// Whether this release knows its reason, and the state of each replica.
+    #[must_use]
+    pub fn has_known_values(&self) -> bool {
+        Reason::is_valid(self.reason)
+            && self.replicas.iter().all(|replica| ReplicaState::is_valid(replica.state))
+    }
+
     /// The placement of a new range with replicas on these nodes. The first one should lead.
     ///
     /// # Panics

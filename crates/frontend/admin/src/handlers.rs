@@ -9,7 +9,7 @@ use crate::follow::sources;
 use crate::state::Admin;
 use crate::{
     activity, backups, bundle, clients, clocks, commit_wait, import, jobs, keyspaces, locks,
-    maintenance, nodes, overview, peer, ports, preview, ranges, recovery, status, tenants,
+    maintenance, nodes, overview, peer, ports, preview, ranges, recovery, status, tenants, upgrade,
 };
 
 impl Administration for Admin {
@@ -54,7 +54,9 @@ impl Administration for Admin {
             AdminCall::NodeDrain => Handler::unary(nodes::drain),
             AdminCall::NodeToken => Handler::unary(nodes::token),
             AdminCall::Recover => Handler::unary(recovery::recover),
-            AdminCall::UpgradeFinalize => Handler::unary(nodes::finalize),
+            AdminCall::UpgradeStatus => Handler::unary(upgrade::status),
+            AdminCall::UpgradeFinalize => Handler::unary(upgrade::finalize),
+            AdminCall::UpgradeCancel => Handler::unary(upgrade::cancel),
             AdminCall::JobList => Handler::unary(jobs::list),
             AdminCall::JobCancel => Handler::unary(jobs::cancel),
             AdminCall::Replace => Handler::unary(jobs::replace),
@@ -99,7 +101,6 @@ impl Administration for Admin {
             AdminCall::PeerCommitWait => Handler::unary(commit_wait::store_commit_wait),
             AdminCall::PeerRootLogin => Handler::unary(tenants::check_root_login),
             AdminCall::PeerRotateTokenKey => Handler::unary(tenants::replace_token_key),
-            AdminCall::PeerFinalize => Handler::unary(peer::finalize),
             AdminCall::Activity => {
                 Handler::unary(|context, request| activity::activity(self, context, request))
             }

@@ -26,9 +26,6 @@ const TOP_MAX: u32 = 100;
 /// How long the search for the largest keys may take.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// How long the members may take to publish that they have finalized the upgrade.
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// The bounds for the timeouts of the placement controller. The minimum is two election timeouts, because a node counts as down only after
 /// that time.
 const PATIENCE_MIN_TIMEOUTS: u32 = 2;
@@ -301,29 +298,4 @@ pub(crate) async fn token(
     let change = NodeChange { token: token.clone(), ttl_s, ..NodeChange::new(action, 0) };
     handle.execute_as(Command::new(caller, change.into())).await?;
     Ok(pb::NodeTokenResponse { token })
-}
-
-/// Finalizes an upgrade on all nodes, and waits until the catalog shows it. Changes nothing unless all nodes respond and run this version.
-pub(crate) async fn finalize(
-    context: Rc<Context>,
-    request: pb::UpgradeFinalizeRequest,
-) -> Result<pb::Done, Failure> {
-    let (handle, _) = administer(&context, Some(json!({}))).await?;
-    let started: Vec<Node> =
-        handle.nodes().iter().filter(|node| !node.name.is_empty()).cloned().collect();
-    let check = |responses: BTreeMap<u64, Result<pb::Done, Failure>>| {
-        let failed =
-            |node: &Node| Some((node.name.clone(), responses[&node.id].clone().err()?.message));
-        started.iter().find_map(failed).map_or(Ok(()), |(name, why)| {
-            let text = format!("quorate: all nodes must be running this version, but {name} does not respond: {why}");
-            Err(Failure::new(Code::FailedPrecondition, text))
-        })
-    };
-    let probes = started.iter().map(|node| (node.id, peer_pb::PeerReplicasRequest::default()));
-    check(peer::ask(&context.api, (Call::PeerReplicas, REPORT_TIMEOUT), probes).await)?;
-    let requests = started.iter().map(|node| (node.id, request));
-    check(peer::ask(&context.api, (Call::PeerFinalize, PUBLISH_TIMEOUT), requests).await)?;
-    let published = handle.wait_for_catalog(|catalog| Ok(catalog.is_upgraded()?.then_some(())));
-    tokio::time::timeout(PUBLISH_TIMEOUT, published).await.unwrap_or(Err(Error::Timeout))?;
-    Ok(pb::Done {})
 }

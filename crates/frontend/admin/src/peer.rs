@@ -335,12 +335,3 @@ pub(crate) async fn recover(
     node_of(&context)?.recover_catalog(request.lost.into_iter().map(NodeId).collect()).await?;
     Ok(pb::Done {})
 }
-
-pub(crate) async fn finalize(
-    context: Rc<Context>,
-    _: pb::UpgradeFinalizeRequest,
-) -> Result<pb::Done, Failure> {
-    let handle = node_of(&context)?.clone();
-    run_blocking(move || handle.finalize_upgrade()).await??;
-    Ok(pb::Done {})
-}

@@ -275,7 +275,9 @@ calls! {
         NodeDrain = nodes::DRAIN, Unary;
         NodeToken = nodes::TOKEN, Unary;
         Recover = nodes::RECOVER, Unary;
+        UpgradeStatus = nodes::UPGRADE_STATUS, Unary;
         UpgradeFinalize = nodes::UPGRADE_FINALIZE, Unary;
+        UpgradeCancel = nodes::UPGRADE_CANCEL, Unary;
         JobList = nodes::JOB_LIST, Unary;
         JobCancel = nodes::JOB_CANCEL, Unary;
         Replace = nodes::REPLACE, Unary;
@@ -308,7 +310,6 @@ calls! {
         PeerCommitWait = peer::COMMIT_WAIT, Unary;
         PeerRootLogin = peer::ROOT_LOGIN, Unary;
         PeerRotateTokenKey = peer::ROTATE_TOKEN_KEY, Unary;
-        PeerFinalize = peer::FINALIZE, Unary;
     }
 }
 
@@ -410,7 +411,10 @@ impl Call {
                 Activity | PrefixList | PeerCensus | PeerSamples | PeerPort | PeerClock
             )
             || matches!(self, RevisionAt | CommitTimes | Timelines | GuardList | FencingTokenCheck)
-            || matches!(self, PeerLags | PeerConnections | PeerSlowCalls | PeerRenewals)
+            || matches!(
+                self,
+                PeerLags | PeerConnections | PeerSlowCalls | PeerRenewals | UpgradeStatus
+            )
             || self.describes_clients()
     }
 

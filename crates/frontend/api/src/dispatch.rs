@@ -149,6 +149,7 @@ async fn dispatch(
     form: UnaryForm,
     message: Bytes,
 ) -> Result<Bytes, Failure> {
+    context.call.refuse_unknown(&message)?;
     if context.is_remote() {
         let is_read = context.call == Call::Range;
         if is_read && context.keyspace.node.status().is_learner && !context.client().is_node {
@@ -240,6 +241,7 @@ fn server_stream<'a>(
     open: OpenStream<'a>,
 ) -> LocalFuture<'a, Result<(), Failure>> {
     Box::pin(async move {
+        context.call.refuse_unknown(&message)?;
         if !context.is_remote() {
             // If the replica moves away, another node restarts the call. A handler that streams a list or a snapshot clears this flag
             // before its first response, because a restart would send data twice.

@@ -75,6 +75,7 @@ mod protocol;
 mod read_index;
 mod renewals;
 mod reuse;
+mod schema;
 mod select;
 mod server;
 mod service;

@@ -31,8 +31,8 @@ const WINDOW_LOG_MAX: u32 = 23;
 pub(crate) enum OpenError {
     #[error("it is not an object of a Quorate backup")]
     Foreign,
-    #[error("it has an unknown format: use a newer version of Quorate")]
-    Newer,
+    #[error("it has format {0}, but this release reads only format {VERSION}: use a later release")]
+    Newer(u8),
     #[error("it is corrupt")]
     Corrupt,
     #[error("it was written under another name")]
@@ -107,7 +107,7 @@ impl Header {
             return Err(OpenError::Corrupt);
         }
         if version != VERSION {
-            return Err(OpenError::Newer);
+            return Err(OpenError::Newer(version));
         }
         Ok(Self { key_id: NonZeroU64::new(u64::from_be_bytes(key_id)), name_hash, salt_or_hash })
     }

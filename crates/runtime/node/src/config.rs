@@ -176,6 +176,12 @@ impl Config {
         storage::data_dir::has_owner(&self.data_dir)
     }
 
+    /// The small files in the data directory.
+    #[must_use]
+    pub fn side_files(&self) -> crate::SideFiles {
+        crate::SideFiles::new(vfs::RealDisk, &self.data_dir)
+    }
+
     /// Checks the settings that matter at every start.
     ///
     /// # Errors

@@ -39,8 +39,8 @@ pub fn peer_hello(data: &[u8]) -> bool {
         same_again(&hello);
         for (cluster, node) in [(hello.cluster_id, hello.to), (1, 2)] {
             let refused = hello::refusal(&hello, cluster, NodeId(node)).is_some();
-            let known = hello.version == hello::PROTOCOL_VERSION;
-            assert!(known || refused, "accepted an unknown version of the protocol");
+            let known = hello::Purpose::try_from(hello.purpose).is_ok();
+            assert!(known || refused, "accepted an unknown purpose");
         }
     }
     hello::Welcome::decode(data).is_ok_and(|welcome| {
@@ -57,7 +57,8 @@ pub fn peer_hello_samples() -> Vec<Vec<u8>> {
         from: control::Process { member: 3, id: 4, ..Default::default() },
         to: 2,
         purpose: hello::Purpose::Snapshot as i32,
-        version: hello::PROTOCOL_VERSION,
+        oldest_version: 1,
+        newest_version: 2,
         wants_answers: true,
         peer_urls: vec!["http://a:1".to_owned()],
         ..hello::Hello::default()

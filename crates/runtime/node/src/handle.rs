@@ -83,9 +83,9 @@ pub(crate) struct NodeResources {
     pub(crate) forwarded: Mutex<Option<mpsc::Sender<net::Stream>>>,
     pub(crate) calls: Mutex<calls::Calls>,
     pub(crate) catalog_limits: catalog::Limits,
-    pub(crate) data_dir: Mutex<std::path::PathBuf>,
-    /// Whether the data directory has the newest format.
-    pub(crate) is_upgraded: std::sync::atomic::AtomicBool,
+    pub(crate) side_files: crate::SideFiles,
+    /// The version that the data directory had at the start.
+    pub(crate) version_at_start: cluster_version::ClusterVersion,
     /// See [`Handle::awaits_replicas`].
     pub(crate) awaits_replicas: std::sync::atomic::AtomicBool,
     /// See [`Handle::awaits_restore`].

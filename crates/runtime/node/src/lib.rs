@@ -17,6 +17,7 @@ mod metrics;
 mod node_set;
 pub mod retry;
 mod runtime;
+mod side_files;
 mod state_engine;
 mod transport;
 
@@ -38,6 +39,7 @@ pub use runtime::{
     ShardLoad, StartError, Stopped, Watchdog, divide_temporarily, record_crash, refill_temporarily,
     relocate, restore, restore_temporarily,
 };
+pub use side_files::SideFiles;
 pub use state_engine::StateEngineError;
 pub use storage::{DataDirError, Pacer, Unpaced, free_gradually};
 pub use vfs::DiskFile;

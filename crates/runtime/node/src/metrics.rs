@@ -29,6 +29,8 @@ pub(crate) struct Metrics {
     commit_seconds: Histogram,
     /// The duration of a turn of the core in which it has applied changes of keys, in any keyspace.
     pub(crate) apply_seconds: Histogram,
+    /// The active cluster version.
+    pub(crate) cluster_version: Gauge,
     /// The bound for the error of the wall clock. Infinite if there is none.
     pub(crate) clock_error_seconds: Gauge<f64, AtomicU64>,
     /// The bytes written to the log.
@@ -244,6 +246,7 @@ impl Metrics {
             ranges_led: Gauge::default(),
             ranges: Gauge::default(),
             ranges_awake: Gauge::default(),
+            cluster_version: Gauge::default(),
             clock_error_seconds: Gauge::default(),
             ranges_unconverged: Gauge::default(),
             shards: Shards::default(),
@@ -348,6 +351,8 @@ impl Metrics {
         registry.register("quorate_problems", help, self.problems.clone());
         let help = "The bound for the error of the wall clock, or infinity";
         registry.register("quorate_clock_error_seconds", help, self.clock_error_seconds.clone());
+        let help = "The active cluster version, as far as this member knows";
+        registry.register("quorate_cluster_version", help, self.cluster_version.clone());
         self.register_counters(registry);
         self.register_peers(registry);
         self.queues.register(registry);

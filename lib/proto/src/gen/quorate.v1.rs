@@ -1537,9 +1537,101 @@ pub struct Recovery {
     #[prost(uint64, tag = "5")]
     pub range: u64,
 }
-/// Allows the features of this version. The previous version cannot use the data directories afterwards.
+/// Asks which releases the nodes run, and which cluster version is active. This also succeeds without a quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UpgradeFinalizeRequest {}
+pub struct UpgradeStatusRequest {}
+/// The versions of a cluster and of its nodes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpgradeStatusResponse {
+    /// The cluster version whose formats the nodes write.
+    #[prost(uint32, tag = "1")]
+    pub active_version: u32,
+    /// The version that a finalization would reach, or that the running one will. Otherwise the active version.
+    #[prost(uint32, tag = "2")]
+    pub next_version: u32,
+    /// "current", "mixed", "unfinalized", "confirming" or "storing".
+    #[prost(string, tag = "3")]
+    pub stage: ::prost::alloc::string::String,
+    /// A sentence about that stage.
+    #[prost(string, tag = "4")]
+    pub text: ::prost::alloc::string::String,
+    /// What to do next. Empty in the stage "current".
+    #[prost(string, tag = "5")]
+    pub remedy: ::prost::alloc::string::String,
+    /// What changes between the two versions.
+    #[prost(string, repeated, tag = "6")]
+    pub changes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The nodes, in the order of their names.
+    #[prost(message, repeated, tag = "7")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeVersions>,
+    /// Set if the catalog has no quorum.
+    #[prost(message, optional, tag = "8")]
+    pub outdated: ::core::option::Option<Outdated>,
+    /// When the active version was finalized, in milliseconds since 1970. 0 if the cluster has never had another one.
+    #[prost(uint64, tag = "9")]
+    pub finalized_ms: u64,
+}
+/// What a node has last published about its release and its data directory. All versions are 0 if it has never started.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeVersions {
+    /// The id of the node.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Its name, or its id in hexadecimal.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether it responds.
+    #[prost(bool, tag = "3")]
+    pub is_up: bool,
+    /// Its release, such as "0.1.0".
+    #[prost(string, tag = "4")]
+    pub release: ::prost::alloc::string::String,
+    /// The lowest cluster version that this release supports.
+    #[prost(uint32, tag = "5")]
+    pub oldest_version: u32,
+    /// The highest one.
+    #[prost(uint32, tag = "6")]
+    pub newest_version: u32,
+    /// A release must support this version to open the node's data directory.
+    #[prost(uint32, tag = "7")]
+    pub needed_version: u32,
+}
+/// Makes a later cluster version active. No node can then return to a release that lacks it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeFinalizeRequest {
+    /// The version. With 0, it is the newest that all nodes support.
+    #[prost(uint32, tag = "1")]
+    pub version: u32,
+}
+/// The version is active. If both versions are equal, nothing has changed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeFinalizeResponse {
+    /// The active version before the call.
+    #[prost(uint32, tag = "1")]
+    pub previous_version: u32,
+    /// The active version now.
+    #[prost(uint32, tag = "2")]
+    pub active_version: u32,
+    /// What has changed between them.
+    #[prost(string, repeated, tag = "3")]
+    pub changes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// See UpgradeStatusResponse.
+    #[prost(uint64, tag = "4")]
+    pub finalized_ms: u64,
+}
+/// Cancels a finalization that some node has not confirmed yet.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeCancelRequest {}
+/// No finalization runs, and all nodes that respond can return to the previous release.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeCancelResponse {
+    /// The version of the cancelled finalization, or 0 if there was none.
+    #[prost(uint32, tag = "1")]
+    pub cancelled_version: u32,
+    /// The nodes that are down, and may have confirmed it. Each must run the later release once more, before it can return.
+    #[prost(string, repeated, tag = "2")]
+    pub down_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// Lists jobs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JobListRequest {
@@ -2548,4 +2640,7 @@ pub struct TimelinesResponse {
     /// The settings that the keyspace was given, for its standbys. Only the role root gets them.
     #[prost(message, optional, tag = "4")]
     pub settings: ::core::option::Option<KeyspaceSettings>,
+    /// The active cluster version. A standby must not have an earlier one.
+    #[prost(uint32, tag = "5")]
+    pub cluster_version: u32,
 }

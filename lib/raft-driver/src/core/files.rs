@@ -1,7 +1,7 @@
 //! The files of snapshots, and the core's jobs for them. They may block.
 //!
-//! A file consists of the length of its [`Header`] (4 bytes, big-endian), that header, and the bytes of the state machine. Its
-//! size and its CRC-32C are in the checkpoint or in the chunks that name it. A name is never used twice. So an incomplete file does
+//! A file consists of a [`FileHeader`], the length of its [`Header`] (4 bytes, big-endian), that header, and the bytes of the state
+//! machine. Its size and its CRC-32C are in the checkpoint or in the chunks that name it. A name is never used twice. So an incomplete file does
 //! no harm, and the next start removes it.
 
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
@@ -12,12 +12,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use prost::Message as _;
 use raft::ReplicaId;
-use vfs::{Disk, DiskFile};
+use vfs::{Disk, DiskFile, FileHeader};
 
 use super::applier::Capture;
 use super::wire::{FileInfo, Header, Ticket};
 use crate::Snapshot;
 
+const FILE_HEADER: FileHeader = FileHeader { magic: *b"QuorSnap", version: 1 };
 const ENDING: &str = ".snapshot";
 const BUFFER_BYTES: usize = 64 << 10;
 /// A file is synced in steps of this size. The syncs of the log would wait behind one large sync, and that costs the leadership.
@@ -136,6 +137,11 @@ impl<D: Disk> Files<D> {
     pub(super) fn read(&self, file: FileInfo) -> io::Result<(Header, impl Read + use<D>)> {
         let stream = self.stream(FileInfo::empty(file.name))?;
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, stream);
+        let mut first = [0; FileHeader::BYTES];
+        reader.read_exact(&mut first)?;
+        FILE_HEADER
+            .check(&first)
+            .map_err(|error| io::Error::other(format!("a snapshot {error}")))?;
         let mut length = [0; 4];
         reader.read_exact(&mut length)?;
         let length = u32::from_be_bytes(length);
@@ -166,6 +172,7 @@ impl<D: Disk> Files<D> {
     fn save(&self, name: Ticket, header: &Header, snapshot: Snapshot) -> io::Result<FileInfo> {
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, self.create(name)?);
         let header = header.encode_to_vec();
+        out.write_all(&FILE_HEADER.encode())?;
         out.write_all(&u32::try_from(header.len()).map_err(io::Error::other)?.to_be_bytes())?;
         out.write_all(&header)?;
         snapshot.write_to(&mut out)?;

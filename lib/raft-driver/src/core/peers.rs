@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use raft::{Body, Input, LogIndex, Message, ReplicaId};
 
-use super::wire::{Frame, LogStatus, Packet, Proposal, Refusal};
+use super::wire::{FORMAT, Frame, LogStatus, Packet, Proposal, Refusal};
 use super::{Core, HAS_LOST_LOG};
 use crate::config::NAME_BYTES_MAX;
 
@@ -17,8 +17,7 @@ impl<O> Core<O> {
     /// # Errors
     /// If it proves that safety is broken.
     pub fn receive(&mut self, frame: Bytes) -> io::Result<()> {
-        let Ok(Frame { group, from, to, address, applied, packet: Some(packet) }) =
-            Frame::decode(frame)
+        let Ok(Frame { group, from, to, address, applied, format, packet }) = Frame::decode(frame)
         else {
             return Ok(());
         };
@@ -26,6 +25,14 @@ impl<O> Core<O> {
         if address.len() > NAME_BYTES_MAX || self.is_bootstrapping() {
             return Ok(());
         }
+        if format > FORMAT {
+            let problem = format!(
+                "it sends format {format}, but this release reads only formats up to {FORMAT}"
+            );
+            self.report(address, problem);
+            return Ok(());
+        }
+        let Some(packet) = packet else { return Ok(()) };
         let group = NonZeroU64::new(group);
         if let Some(problem) = self.problem_of_sender(group, sender, to) {
             self.report(address, problem.to_owned());
@@ -88,6 +95,7 @@ impl<O> Core<O> {
             to: to.get(),
             address: self.config.address.clone(),
             applied: self.backlog.applied().index.0,
+            format: FORMAT,
             packet: Some(packet),
         };
         self.work.frames.push((address, frame.encode_to_vec().into()));

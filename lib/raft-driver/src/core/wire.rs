@@ -10,6 +10,9 @@ use raft::{Entry, Membership, Payload};
 
 use super::CommandId;
 
+/// The format of frames, and of the entries and chunks in them. A replica ignores a frame with a later one, and reports its sender.
+pub(super) const FORMAT: u32 = 1;
+
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Frame {
     /// The identity of the sender's group, or 0 if its log is empty.
@@ -25,6 +28,9 @@ pub(super) struct Frame {
     /// The last entry that the sender has applied.
     #[prost(uint64, tag = "14")]
     pub(super) applied: u64,
+    /// The [`FORMAT`] that the receiver must know.
+    #[prost(uint32, tag = "15")]
+    pub(super) format: u32,
     #[prost(oneof = "Packet", tags = "5, 6, 7, 8, 9, 10, 11, 12, 13")]
     pub(super) packet: Option<Packet>,
 }

@@ -177,7 +177,9 @@ async fn a_panic_and_a_corrupt_snapshot_are_reported() {
     let snapshot =
         std::fs::read_dir(root.path().join("snapshots")).unwrap().next().unwrap().unwrap();
     for path in [snapshot.path(), root.path().join("checkpoint")] {
-        std::fs::write(&path, [1; 40]).unwrap();
+        let mut bytes = std::fs::read(&path).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        std::fs::write(&path, bytes).unwrap();
         assert!(start().err().unwrap().to_string().contains("wrong checksum"));
         std::fs::remove_file(path).unwrap();
         assert!(start().err().unwrap().to_string().contains("is missing"));

@@ -64,6 +64,9 @@ impl<'a> Builder<'a> {
             Table::Versions => 2,
             _ => 1,
         };
+        let mut piece =
+            Vec::with_capacity(piece_bytes(options) + (factor + 1) * options.block_bytes);
+        piece.extend(super::file::HEADER.encode());
         Builder {
             number,
             file,
@@ -76,7 +79,7 @@ impl<'a> Builder<'a> {
             sharing: Vec::new(),
             dictionaries: Vec::new(),
             nodes: vec![Node::default()],
-            piece: Vec::with_capacity(piece_bytes(options) + (factor + 1) * options.block_bytes),
+            piece,
             offset: 0,
             synced_bytes: 0,
             unpaced_bytes: 0,

@@ -6,11 +6,14 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use mvcc::engine::{EngineError, ReadLimit};
-use vfs::DiskFile;
+use vfs::{DiskFile, FileHeader, HeaderError};
 
 use super::block::{self, Address, Entry, Node, Sizes, Stored, ValuePlace};
 use super::packer::Dictionary;
 use super::{Result, lock};
+
+/// The beginning of each sorted file.
+pub(super) const HEADER: FileHeader = FileHeader { magic: *b"QuorRows", version: 1 };
 
 /// The typical size of a decoded block, from which the cache estimates their number.
 const TYPICAL_BLOCK_BYTES: usize = 16 << 10;
@@ -130,6 +133,19 @@ impl Drop for SortedFile {
 
 pub(super) fn name(number: u64) -> String {
     format!("{number:08}.rows")
+}
+
+/// Checks that a file begins with this header.
+pub(super) fn check_header(header: FileHeader, file: &dyn DiskFile, name: &str) -> Result<()> {
+    let mut bytes = [0; FileHeader::BYTES];
+    file.read_at(&mut bytes, 0)?;
+    match header.check(&bytes) {
+        Ok(_) => Ok(()),
+        Err(HeaderError::Invalid) => Err(EngineError::Corrupted(format!(
+            "the header of {name} differs from what was written"
+        ))),
+        Err(later) => Err(EngineError::Later(format!("{name} {later}"))),
+    }
 }
 
 impl SortedFile {

@@ -67,12 +67,13 @@ pub(crate) fn files(engine: &LsmEngine<ReadOnlyDisk>) -> Vec<EngineFile> {
 pub(crate) fn verify(dir: &Path, verified: &mut Verified) {
     let path = dir.join(MANIFEST);
     let Some((manifest, _)) = open_file(&path, verified) else { return };
-    let Ok(files) = manifest::files(&manifest) else {
-        return verified.corruption.push(Corruption::at(
-            &path,
-            0,
-            format!("the manifest {DIFFERS}"),
-        ));
+    let files = match manifest::files(&manifest) {
+        Ok(files) => files,
+        Err(error) => {
+            let is_later = matches!(error, mvcc::engine::EngineError::Later(_));
+            let what = if is_later { error.to_string() } else { format!("the manifest {DIFFERS}") };
+            return verified.corruption.push(Corruption::at(&path, 0, what));
+        }
     };
     for StoredFile { number, root_offset, root_len, dictionaries, .. } in files {
         let path = dir.join(file::name(number));
@@ -81,7 +82,10 @@ pub(crate) fn verify(dir: &Path, verified: &mut Verified) {
         match (usize::try_from(root_offset), usize::try_from(root_len)) {
             (Ok(offset), Ok(root_len)) if end <= len => {
                 let root = Address { offset, len: root_len };
-                let found = corrupt_blocks(&file, number, root, &dictionaries);
+                let mut found = corrupt_blocks(&file, number, root, &dictionaries);
+                if let Err(error) = file::check_header(file::HEADER, &file, "the file") {
+                    found.insert(0, error.to_string());
+                }
                 let corruption = |(offset, what)| Corruption::at(&path, offset as u64, what);
                 verified.corruption.extend(found.into_iter().map(corruption));
             }

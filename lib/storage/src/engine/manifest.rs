@@ -1,4 +1,4 @@
-//! The manifest: the file that lists the runs of all tables. It is one block with a protobuf message.
+//! The manifest: the file that lists the runs of all tables. It has a header, and one block with a protobuf message.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,13 +7,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mvcc::engine::EngineError;
 use prost::Message;
-use vfs::DiskFile;
+use vfs::{DiskFile, FileHeader};
 
 use super::Result;
 use super::block::{self, Address, Sizes};
 use super::bound::Bound;
 use super::file::{self, DictionaryBlock, FileResources, SortedFile};
 use super::run::{self, Run, Slice, Tables};
+
+const HEADER: FileHeader = FileHeader { magic: *b"QuorMani", version: 1 };
 
 #[derive(Message)]
 struct Manifest {
@@ -124,7 +126,7 @@ pub(super) fn encode(tables: &Tables, next_file: u64) -> Vec<u8> {
     }
     let mut bytes = manifest.encode_to_vec();
     block::seal(&mut bytes, 0, 0, 0, 0);
-    bytes
+    [HEADER.encode(), bytes].concat()
 }
 
 fn corrupt() -> EngineError {
@@ -136,8 +138,9 @@ fn size(bytes: u64) -> Result<usize> {
 }
 
 fn decode(manifest: &dyn DiskFile) -> Result<Manifest> {
-    let mut bytes = vec![0; size(manifest.len()?)?];
-    manifest.read_at(&mut bytes, 0)?;
+    file::check_header(HEADER, manifest, "the manifest")?;
+    let mut bytes = vec![0; size(manifest.len()?)?.saturating_sub(FileHeader::BYTES)];
+    manifest.read_at(&mut bytes, FileHeader::BYTES as u64)?;
     let bytes = block::open(bytes, 0, 0).ok_or_else(corrupt)?;
     Manifest::decode(&bytes[..]).map_err(|_| corrupt())
 }
@@ -167,6 +170,7 @@ pub(super) fn read(
         if file.len()? < root_offset.saturating_add(root_len) {
             return Err(EngineError::Corrupted(format!("{name} is shorter than it should be")));
         }
+        file::check_header(file::HEADER, &*file, &name)?;
         let root = Address { offset: size(root_offset)?, len: size(root_len)? };
         let (stored_bytes, shared) = (size(stored)?, Arc::clone(shared));
         files.insert(

@@ -146,8 +146,8 @@ impl Inspector {
             other => Some(other?),
         };
         let engine_dir = dir.join(data_dir::ENGINE);
-        let identity = match data_dir::read_identity(&ReadOnlyDisk, dir) {
-            Ok(Some(identity)) => Ok(identity),
+        let identity = match data_dir::read_owner(&ReadOnlyDisk, dir) {
+            Ok(Some((identity, _))) => Ok(identity),
             Ok(None) if engine_dir.exists() => {
                 Err(Corruption::of(&dir.join(data_dir::IDENTITY), "the file is missing"))
             }

@@ -191,7 +191,8 @@ pub fn failure(message: &str) -> Option<Failure> {
     })
 }
 
-/// Returns whether etcd's clients log in and retry their call after this error. So the call must have had no effect.
+/// Returns whether a client logs in and retries its call after this error. So the call must have had no effect.
+/// A client with a certificate and without a token is denied, because its certificate names no user.
 #[must_use]
 pub fn needs_login(message: &str) -> bool {
     matches!(
@@ -199,6 +200,7 @@ pub fn needs_login(message: &str) -> bool {
         "etcdserver: invalid auth token"
             | "etcdserver: user name is empty"
             | "etcdserver: revision of auth store is old"
+            | "etcdserver: permission denied"
     )
 }
 

@@ -85,6 +85,7 @@ impl Testbed {
         let shared = SharedState {
             incarnations: all.iter().map(|member| Arc::clone(&member.incarnation)).collect(),
             endpoints: (1..=members).map(|slot| format!("{}:{port}", net::address(slot))).collect(),
+            tls: None,
             user: None,
             record: Arc::new(Record::default()),
             keys: Keys::new(GROUPS),

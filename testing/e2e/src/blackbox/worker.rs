@@ -38,6 +38,8 @@ pub struct SharedState {
     pub incarnations: Vec<Arc<AtomicU32>>,
     /// For each slot, the endpoint that the clients use.
     pub endpoints: Vec<String>,
+    /// With a connector, the clients use TLS.
+    pub tls: Option<Arc<net::tls::Connector>>,
     /// The user of all clients, if they need one. Its name is also its password.
     pub user: Option<&'static str>,
     /// The record of all operations.
@@ -51,7 +53,11 @@ pub struct SharedState {
 impl SharedState {
     /// Returns a new connection to each member.
     pub fn connect(&self) -> Result<Vec<Client>> {
-        self.endpoints.iter().map(|endpoint| Client::new(endpoint)).collect()
+        let connect = |endpoint: &String| match &self.tls {
+            Some(tls) => Client::with_tls(&format!("https://{endpoint}"), Arc::clone(tls)),
+            None => Client::new(endpoint),
+        };
+        self.endpoints.iter().map(connect).collect()
     }
 
     /// Tries to give a connection a new token, if the clients have a user.

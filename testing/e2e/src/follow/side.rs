@@ -55,9 +55,14 @@ impl Side {
 
     /// Starts nodes for [`KEYSPACE`], which does not exist yet. The command that creates it needs [`Side::port_option`].
     pub fn quorate(nodes: usize, files: Option<&Arc<Files>>) -> Result<Self> {
+        Self::of_release(&quorate()?, nodes, files)
+    }
+
+    /// Like [`Side::quorate`], with another binary for the nodes.
+    pub fn of_release(program: &Program, nodes: usize, files: Option<&Arc<Files>>) -> Result<Self> {
         let number = ports::free()?;
         let reservation = TcpListener::bind((ports::host(1), number))?;
-        let mut side = Self::start(&quorate()?, nodes, files, own_hosts(FIRST_HOST))?;
+        let mut side = Self::start(program, nodes, files, own_hosts(FIRST_HOST))?;
         side.use_port(Arc::new(KeyspacePort { number, _reservation: reservation }));
         Ok(side)
     }
@@ -199,13 +204,18 @@ impl Side {
         self.run(None, lines).map(drop)
     }
 
+    /// Returns what its clients need for TLS, if the members use that.
+    pub fn connector(&self) -> Result<Option<Arc<Connector>>> {
+        let Some(files) = &self.files else { return Ok(None) };
+        Ok(Some(Arc::new(Connector::new(&files.client(Some(CERTIFICATE)))?)))
+    }
+
     /// Connects to the keyspace at a member, and logs in if there is a user.
     pub fn connect(&self, member: usize, user: Option<&str>) -> Result<Connection> {
         let endpoint = &self.endpoints[member];
         let mut client = RUNTIME.block_on(async {
-            let Some(files) = &self.files else { return Client::new(endpoint) };
-            let tls = Connector::new(&files.client(Some(CERTIFICATE)))?;
-            Client::with_tls(&format!("https://{endpoint}"), Arc::new(tls))
+            let Some(tls) = self.connector()? else { return Client::new(endpoint) };
+            Client::with_tls(&format!("https://{endpoint}"), tls)
         })?;
         if let Some(user) = user {
             client = client.with_token(Some(&RUNTIME.block_on(client.authenticate(user, user))?));

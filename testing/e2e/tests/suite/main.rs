@@ -22,3 +22,4 @@ mod monitoring;
 mod security;
 mod split;
 mod tenants;
+mod upgrades;

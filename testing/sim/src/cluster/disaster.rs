@@ -37,6 +37,7 @@ impl Cluster {
             remaining.push(lost.swap_remove(self.pick(lost.len())));
         }
         self.acquire_guarded_locks(&catalog.keyspaces()?)?;
+        self.finalize_before_disaster()?;
         // One remaining node misses the last writes.
         let behind = remaining[self.pick(remaining.len())];
         self.crash(behind, false, None);

@@ -174,7 +174,9 @@ impl Cluster {
             | TaskKind::Urgent => {}
         }
         // The task runs immediately, but is reported later. So its effect on the memory is visible in the meantime.
+        let release = self.hosts[&id].release();
         task.run().map_err(cannot_write)?;
+        drop(release);
         // After all faults have ended, tasks are fast, so that the member can catch up.
         let slowest = if self.healed { 1_000 } else { u64::MAX };
         let usual = if matches!(task.kind, TaskKind::Load { .. }) {

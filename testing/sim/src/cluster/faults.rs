@@ -18,6 +18,7 @@ use super::{Action, Cluster, ProcessAction};
 use crate::check::Finding;
 use crate::plan::Fault;
 use crate::profile::Support;
+use crate::profile::Version;
 
 fn us(micros: u64) -> Duration {
     Duration::from_micros(micros)
@@ -62,7 +63,15 @@ impl Cluster {
             }
             Fault::Wipe { at } => self.wipe(at),
             Fault::Stop { at, for_us } => return self.stop_as_planned(at, us(for_us)),
-            Fault::Upgrade { at, for_us } => self.upgrade(at, for_us),
+            Fault::Upgrade { at, for_us } => {
+                self.change_release(self.member_at(at), Version::Later, us(for_us))
+            }
+            Fault::RollBack { at, for_us } => {
+                self.change_release(self.member_at(at), Version::Ours, us(for_us))
+            }
+            Fault::Finalize { at } => self.finalize(self.member_at(at))?,
+            Fault::CancelFinalization { at } => self.cancel_finalization(self.member_at(at))?,
+            Fault::UseNextSetting { at } => self.use_next_setting(self.member_at(at))?,
             Fault::Misread { at, after_reads, further, for_us } => {
                 self.misread(at, after_reads, further, for_us);
             }
@@ -223,8 +232,10 @@ impl Cluster {
             self.flush(id, shard)?;
         }
         for shard in self.shards_of(id) {
+            let release = self.hosts.get(&id).map(super::host::Host::release);
             let Some(actor) = self.actor(id, shard) else { break };
             let last = actor.shard.close();
+            drop(release);
             self.send(id, last)?;
         }
         self.crash(id, false, None);
@@ -392,16 +403,6 @@ impl Cluster {
         }
         let how = further.map_or(Misread::Stale, Misread::Elsewhere);
         self.hosts[&id].disk.misread_after(after_reads, how);
-    }
-
-    /// Stops a member, and restarts it with the next version.
-    fn upgrade(&mut self, at: u64, for_us: u64) {
-        let id = self.member_at(at);
-        if !self.hosts[&id].is_up() {
-            return;
-        }
-        self.stop(at, false, None, for_us, "member upgraded");
-        self.hosts.entry(id).and_modify(|host| host.version = crate::profile::Version::Later);
     }
 
     /// Loses the disk of a member permanently. Only a minority may be affected, because otherwise data would be lost.

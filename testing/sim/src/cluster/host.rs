@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster_version::{DirectoryVersion, next};
 use multiraft::liveness::Record;
 use multiraft::{NodeId, RangeId, Store};
 use mvcc::engine::partition::Partition;
@@ -17,7 +18,7 @@ use node_core::{ShardCount, ShardId, ShardMessage};
 use raft::multi::GroupId;
 use raft::{Raft, ReplicaId};
 use storage::log::{GroupWrite, LogReader, OpenError, Options, Recovered, RecoveredGroup};
-use storage::{EngineOptions, Log, Unpaced};
+use storage::{DataDir, DataDirError, EngineOptions, Identity, Log, SideFiles, Unpaced};
 use vfs::{Disk as _, SimDisk};
 
 use super::catalog::Catalog;
@@ -29,6 +30,9 @@ use crate::profile::{Profile, Support, Version};
 
 /// The directory of the log.
 const LOG_DIR: &str = "log";
+
+/// The directory of the side files.
+pub(super) const DATA_DIR: &str = "/data";
 
 /// What a perfect wall clock shows at a simulated time.
 pub(crate) fn true_time(now: Duration) -> Duration {
@@ -155,6 +159,10 @@ pub(crate) struct Host {
     pub(crate) disk: SimDisk,
     /// The state engine has a disk of its own.
     pub(crate) state_disk: SimDisk,
+    /// So have the side files.
+    pub(crate) side_disk: SimDisk,
+    /// What they said about the version when the last process started.
+    directory_version: DirectoryVersion,
     /// Whether a process has ended after that disk had refused a write for lack of space.
     pub(crate) has_crashed_after_full_state: bool,
     /// The ranges that have crashed earlier processes.
@@ -186,7 +194,7 @@ pub(crate) struct Host {
     pub(crate) corrupt: bool,
     /// Whether another member has replaced this one.
     pub(crate) replaced: bool,
-    /// What its next process finds in the data directory.
+    /// What the last process has found in the data directory.
     pub(crate) relocation: catalog::Relocation,
     /// Whether the member has stopped because it was removed.
     pub(crate) removed: bool,
@@ -201,6 +209,8 @@ pub(crate) enum BootFailure {
     Disk(String),
     /// The log is corrupt, and has detected this.
     Corrupt(String),
+    /// The data directory needs another release, and is unchanged.
+    OtherRelease(String),
     /// A violation of a rule.
     Violation(String),
 }
@@ -257,6 +267,8 @@ impl Host {
             id,
             disk: SimDisk::new(seed),
             state_disk: SimDisk::new(0),
+            side_disk: SimDisk::new(seed),
+            directory_version: DirectoryVersion::default(),
             has_crashed_after_full_state: false,
             crashes: BTreeMap::new(),
             engine: open_engine(&SimDisk::new(0)).expect("the disk is empty"),
@@ -301,9 +313,40 @@ impl Host {
 
     /// What the node publishes about itself.
     pub(crate) fn description(&self) -> catalog::Publish {
-        let (node, feature_level) = (self.id.0, catalog::FEATURE_LEVEL);
+        let node = self.id.0;
         let (name, client_urls) = (format!("n{node:x}"), vec![format!("http://c{node:x}:1")]);
-        catalog::Publish { node, name, client_urls, feature_level, ..Default::default() }
+        catalog::Publish { node, name, client_urls, ..Default::default() }
+    }
+
+    /// Lets this thread run as the release of this machine, until the guard is dropped.
+    pub(crate) fn release(&self) -> next::Running {
+        next::run_as(self.version == Version::Later)
+    }
+
+    pub(crate) fn side_files(&self) -> SideFiles<SimDisk> {
+        SideFiles::new(self.side_disk.clone(), Path::new(DATA_DIR))
+    }
+
+    pub(crate) fn write_version(&self, version: DirectoryVersion) -> Result<(), DataDirError> {
+        let owner = Identity { cluster_id: 1, member_id: self.id.0 };
+        storage::data_dir::write_owner(&self.side_files(), owner, version)
+    }
+
+    /// Reads the side files, as the first step of a start.
+    fn open_directory(&mut self) -> Result<(), BootFailure> {
+        self.side_disk.crash();
+        let failure = |error: DataDirError| {
+            if error.is_of_other_release() {
+                BootFailure::OtherRelease(error.to_string())
+            } else {
+                BootFailure::Violation(error.to_string())
+            }
+        };
+        let directory =
+            DataDir::open(self.side_disk.clone(), Path::new(DATA_DIR)).map_err(failure)?;
+        self.directory_version = directory.version();
+        self.relocation = boot::read_relocation(&directory.side_files()).map_err(failure)?;
+        Ok(())
     }
 
     pub(crate) fn is_up(&self) -> bool {
@@ -348,6 +391,7 @@ impl Host {
         profile: &Profile,
         initial_members: Option<&[catalog::InitialMember]>,
     ) -> Result<(), String> {
+        self.side_disk.create_dir_all(Path::new(DATA_DIR)).map_err(|error| error.to_string())?;
         self.state_disk = SimDisk::new(0);
         self.engine = open_engine(&self.state_disk)?;
         if let Some(initial_members) = initial_members {
@@ -406,6 +450,7 @@ impl Host {
         profile: &Profile,
         seed: u64,
     ) -> Result<(), BootFailure> {
+        self.open_directory()?;
         let state = self.recover(profile, seed).map_err(BootFailure::Violation)?;
         let (mut log, mut recovered) = self.open_log(profile).map_err(|error| match error {
             OpenError::Io { .. } | OpenError::Full { .. } => BootFailure::Disk(error.to_string()),
@@ -480,6 +525,7 @@ impl Host {
         };
         CoreConfig {
             relocation: self.relocation.clone(),
+            directory_version: self.directory_version,
             node: self.id,
             settings: node_core::CoreSettings {
                 shards: self.shards,

@@ -30,6 +30,7 @@ mod split;
 mod split_reads;
 mod splits_and_merges;
 mod turn;
+mod upgrades;
 pub(crate) mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -150,6 +151,8 @@ pub(crate) enum ProcessAction {
     LoadBegins(u64, node_core::Token),
     SnapshotSent(SnapshotOut, SnapshotOutcome),
     Unreachable(NodeId),
+    /// Writes the version of the data directory.
+    StoreVersion(cluster_version::DirectoryVersion),
     /// There is no connection to a member, so the transport returns a frame.
     Undelivered(NodeId, Bytes),
     /// Ends the process as planned, if it has finished its requests or the time is over. It then remains stopped for
@@ -205,6 +208,9 @@ pub(crate) struct Cluster {
     jobs: jobs::Observed,
     backups: backups::Backups,
     commit_wait: commit_wait::Observed,
+    upgrades: upgrades::Observed,
+    /// All frames that were sent, if somebody wants them.
+    pub(crate) frames: Option<Vec<Bytes>>,
     processors: growth::Processors,
     sequencers: BTreeMap<RangeId, split::Sequencer>,
     former_holders: fencing::FormerHolders,
@@ -246,6 +252,8 @@ impl Cluster {
             jobs: jobs::Observed::default(),
             backups: backups::Backups::new(&plan),
             commit_wait: commit_wait::Observed::default(),
+            upgrades: upgrades::Observed::default(),
+            frames: None,
             processors: growth::Processors::default(),
             sequencers: BTreeMap::new(),
             former_holders: fencing::FormerHolders::default(),
@@ -263,6 +271,7 @@ impl Cluster {
 
     /// Runs the plan. Then ends all faults, and waits until the cluster has recovered.
     pub(crate) fn run(&mut self) -> Result<(), Violation> {
+        let _checkers_read_all_formats = cluster_version::next::run_as(true);
         let done = self.run_plan();
         done.map_err(|(rule, what)| Violation { rule, what, at: self.now })
     }
@@ -289,6 +298,7 @@ impl Cluster {
             self.heal_all();
             self.converge()?;
         }
+        self.finish_upgrade()?;
         self.suffer_outage()?;
         self.settle_backups()?;
         let mut used: BTreeSet<_> =
@@ -406,11 +416,15 @@ impl Cluster {
         let wall_s = self.net.draw(2 * wrong + 1).cast_signed() - wrong.cast_signed();
         let version = match initial_members {
             Some(_) => profile.versions.of_initial_member(id.0 - 1),
+            None if self.upgrades.target > cluster_version::supported().oldest => Version::Later,
+            None if self.healed && profile.versions.is_rolling => Version::Later,
             None => Version::Ours,
         };
         let seed = self.plan.seed ^ id.0.rotate_left(29);
         let mut host = Host::new(id, seed, Clock::new(ppm, wall_s), version);
         host.format_disks(profile, initial_members).map_err(|what| ("bootstrap", what))?;
+        let stored = cluster_version::DirectoryVersion::new(self.upgrades.target);
+        host.write_version(stored).map_err(|error| ("bootstrap", error.to_string()))?;
         self.hosts.insert(id, host);
         self.draw_clock_error(id);
         self.restart(id)
@@ -498,7 +512,9 @@ impl Cluster {
             return Ok(());
         }
         let misread = host.disk.faults().misread;
+        let release = host.release();
         let booted = host.boot(self.now, &self.plan.profile, self.plan.seed);
+        drop(release);
         let misread = host.disk.faults().misread > misread;
         self.tally.add("misread at start", u64::from(misread));
         match booted {
@@ -517,6 +533,7 @@ impl Cluster {
                 self.report_time(id)?;
                 self.step(id, NodeInput::Publish(Box::new(self.hosts[&id].description())))
             }
+            Err(BootFailure::OtherRelease(reason)) => self.release_refused(id, &reason),
             Err(BootFailure::Disk(reason)) => {
                 self.trace.story(self.now, format_args!("n{:x} cannot start: {reason}", id.0));
                 self.hosts[&id].disk.kill();
@@ -695,6 +712,7 @@ impl Cluster {
         let (first, rest) = states.split_first().ok_or(("liveness", "no members".to_owned()))?;
         let ids: Vec<NodeId> = states.iter().map(|(id, _)| *id).collect();
         Ok(rest.iter().all(|(_, applied)| *applied == first.1)
+            && self.have_versions_converged(leader)?
             && self.have_ranges_converged(&ids)?)
     }
 }

@@ -32,9 +32,9 @@ impl Cluster {
         self.tally.count("cluster copied");
         let copy = Relocation { copy: Some(1), ..Relocation::default() };
         for &id in &nodes {
-            self.hosts
-                .entry(id)
-                .and_modify(|host| host.relocation = Relocation { nonce: id.0, ..copy.clone() });
+            let relocation = Relocation { nonce: id.0, ..copy.clone() };
+            node_core::boot::write_relocation(&self.hosts[&id].side_files(), &relocation)
+                .map_err(unreadable)?;
             self.cut_power_briefly(id);
         }
         self.is_after_disaster = true;
@@ -87,7 +87,7 @@ impl Cluster {
         }
     }
 
-    fn cut_power_briefly(&mut self, id: NodeId) {
+    pub(super) fn cut_power_briefly(&mut self, id: NodeId) {
         self.crash(id, true, None);
         let pause = self.draw_us(self.plan.profile.election_us);
         self.post(self.now + pause, Action::Restart(id));

@@ -112,6 +112,7 @@ impl Cluster {
             ProcessAction::Undelivered(peer, frame) => {
                 self.step_all(id, || Input::Undelivered(peer, frame.clone()))
             }
+            ProcessAction::StoreVersion(version) => self.store_version(id, version),
             ProcessAction::Stop { by, then } => self.stop_if_idle(id, by, then),
         }
     }
@@ -128,12 +129,14 @@ impl Cluster {
         input: Input<Engine>,
     ) -> Result<(), Finding> {
         let local = self.local(id);
+        let release = self.hosts[&id].release();
         let Some(actor) = self.actor(id, shard) else { return Ok(()) };
         if let Some(waiting) = &mut actor.stalled {
             waiting.push_back(input);
             return Ok(());
         }
         actor.shard.step(local, input).map_err(|error| fatal(id, &error))?;
+        drop(release);
         self.check(id, shard)?;
         if self.actor(id, shard).is_some_and(|actor| actor.flush_at.is_none()) {
             let at = self.now + self.draw_us(self.plan.profile.batch_us);
@@ -259,6 +262,7 @@ impl Cluster {
 
     pub(super) fn flush(&mut self, id: NodeId, shard: ShardId) -> Result<(), Finding> {
         let local = self.local(id);
+        let release = self.hosts[&id].release();
         let Some(actor) = self.actor(id, shard) else { return Ok(()) };
         // A thread stalls between two turns.
         if actor.flush_at.take().is_none() && actor.stalled.is_some() {
@@ -270,6 +274,7 @@ impl Cluster {
         let before = actor.shard.counts();
         let output = actor.shard.flush(local).map_err(|error| fatal(id, &error))?;
         let after = actor.shard.counts();
+        drop(release);
         if after.confirmed_by_lease > before.confirmed_by_lease {
             self.tally.count("reads confirmed by lease");
         }
@@ -363,6 +368,9 @@ impl Cluster {
         shard: ShardId,
         mut output: Output<Engine>,
     ) -> Result<(), Finding> {
+        if shard == ShardId::FIRST {
+            self.observe_upgrade(id, output.store_version)?;
+        }
         self.check_jobs(id, shard)?;
         self.observe_backups(id, shard)?;
         self.observe_commit_times(id, &output)?;
@@ -380,6 +388,7 @@ impl Cluster {
         self.send(id, output.send)?;
         for (token, reply) in output.replies {
             self.restore_begun(id, token, &reply)?;
+            self.next_setting_answered(id, token, &reply)?;
             self.commit_wait_answered(id, token, reply.as_ref().err())?;
             self.replied(id, token, reply);
         }
@@ -478,12 +487,10 @@ impl Cluster {
 
     /// Sends frames over the network.
     pub(super) fn send(&mut self, from: NodeId, frames: Frames) -> Result<(), Finding> {
-        let version = self.hosts[&from].version;
         for FrameOut { to, bytes: frame, .. } in frames {
-            let frame = match version {
-                Version::Ours => frame,
-                Version::Later => node_core::versions::later(frame),
-            };
+            if let Some(all) = &mut self.frames {
+                all.push(frame.clone());
+            }
             let number = self.next_frame_number();
             let outer = FrameContents::of(&frame);
             let inner = outer.relayed.as_ref().map(|(to, inner)| (*to, FrameContents::of(inner)));

@@ -40,7 +40,7 @@ macro_rules! searches {
 mod every_variant_is_caught {
     use super::*;
 
-    // Each change shows that the main checkers still work: those of promises, of Raft, of histories, of moves and of splits.
+    // Each change shows that the main checkers still work: those of promises, of Raft, of histories, of moves, of splits and of upgrades.
     searches! {
         #[ignore = "ci: searches for seeds"]
         acknowledges_before_sync: "AcknowledgesBeforeSync", 1..=10;
@@ -48,11 +48,16 @@ mod every_variant_is_caught {
         reads_before_applying: "ReadsBeforeApplying", 1..=10;
         confuses_replica_and_node: "ConfusesReplicaAndNode", 1..=60;
         writes_during_first_split: "WritesDuringFirstSplit", 26..=125;
+        writes_new_field_too_early: "WritesNewFieldTooEarly", 1..=20;
+        old_leader_drops_field: "OldLeaderDropsField", 1..=40;
+        finalizes_with_old_node: "FinalizesWithOldNode", 1..=40;
     }
 
     searches! {
         #[ignore = "night: searches for seeds"]
         stores_term_without_vote: "StoresTermWithoutVote", 1..=10;
+        stores_new_field_too_early: "StoresNewFieldTooEarly", 1..=40;
+        hashes_with_newest_function: "HashesWithNewestFunction", 1..=100;
         skips_directory_sync: "SkipsDirectorySync", 6..=15;
         resends_forwarded_request: "ResendsForwardedRequest", 1..=60;
         retries_after_lost_connection: "RetriesAfterLostConnection", 6..=105;
@@ -273,6 +278,9 @@ fn the_list_contains_all_variants_of_the_sources() {
     ] {
         collect_names(&root.join(path).join("src"), &mut names);
     }
+    collect_names(&root.join("crates/core/keyspace/src/next.rs"), &mut names);
+    // Too few seeds lose a quorum in the moment that it needs, so a test of the catalog has this one.
+    names.remove("RecoversEarlierVersion");
     collect_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut names);
     // No simulated node belongs to a node set, or opens a connection. These modules search for their variants themselves.
     let mut elsewhere = BTreeSet::new();

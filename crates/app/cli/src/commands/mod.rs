@@ -38,6 +38,7 @@ mod tenant;
 pub(crate) mod time;
 pub(crate) mod top;
 pub(crate) mod txn;
+pub(crate) mod upgrade;
 pub(crate) mod watch;
 pub(crate) mod words;
 

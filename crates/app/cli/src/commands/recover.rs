@@ -1,4 +1,4 @@
-//! `quorate cluster recover` and `quorate upgrade`: changes of the whole cluster that cannot be undone.
+//! `quorate cluster recover`: continues after the loss of a quorum.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,9 +9,8 @@ use super::confirm::Confirmation;
 use super::forks::{self, LOST_PROTECTION};
 use super::{Cluster, node, waiting};
 use crate::exit::{Exit, Result};
-use crate::print::json::Object;
 use crate::print::node::RecoveryList;
-use crate::print::{Style, print, print_outcome};
+use crate::print::{Style, print};
 
 /// How long and how often `recover` asks whether the nodes still report a lost quorum.
 const REPORT_PATIENCE: Duration = Duration::from_secs(30);
@@ -191,30 +190,5 @@ async fn wait_until_no_outage_is_reported(client: &client::Client) {
         eprintln!(
             "The nodes have not confirmed yet that all keyspaces have a quorum: see `quorate status`."
         );
-    }
-}
-
-/// Complete an upgrade from the previous version
-#[derive(Debug, Clone, clap::Subcommand)]
-#[command(after_help = "\
-Example, when all nodes run the new version:
-  quorate upgrade finalize")]
-pub(crate) enum UpgradeCommand {
-    /// Allow the features of this version. Until then, each node can return to the previous one
-    Finalize(Confirmation),
-}
-
-impl UpgradeCommand {
-    /// Runs the command.
-    ///
-    /// # Errors
-    /// If a node is down, or runs the previous version.
-    pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
-        let Self::Finalize(confirmation) = self;
-        confirmation.ask("After this, no node can return to the previous version")?;
-        waiting("finalizing", cluster.client.upgrade_finalize()).await?;
-        let text =
-            "The upgrade is final. The previous version can no longer use the data directories\n";
-        print_outcome(text.to_owned(), Object::default().with("is_final", true), cluster.style)
     }
 }

@@ -261,6 +261,7 @@ impl RepairArgs {
             ))
         })?;
         let cluster_id = runtime.block_on(super::node::list(&client))?.cluster_id;
+        runtime.block_on(super::upgrade::require_own_release(&client))?;
         let old = identify(&node_config, &stopped, cluster_id, &list)?;
         let urls = &node_config.advertise_peer_urls;
         // A learner with a name was a learner before the repair. A learner without a name is left from an interrupted repair.
@@ -358,7 +359,7 @@ async fn copy(client: &Client, node: &Node, config: &StartConfig, job: u64) -> R
         name: config.name().to_owned(),
         client_urls: Vec::new(),
         peer_urls: Vec::new(),
-        feature_level: handle.feature_level(),
+        versions: None,
         locality: config.locality().to_vec(),
     };
     let published = async { handle.publish(description).await.map_err(Exit::failed) };

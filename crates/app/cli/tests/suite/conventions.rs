@@ -34,7 +34,8 @@ fn our_commands_print_json_that_jq_can_read() {
     let at = dir.path().display();
     std::fs::create_dir(dir.path().join("store")).unwrap();
     let lines = format!(
-        "version; status; events; top; cluster show; cluster update --dead-after 30m; cluster recover; upgrade finalize --yes; \
+        "version; status; events; top; cluster show; cluster update --dead-after 30m; cluster recover; \
+         upgrade status; upgrade finalize; upgrade cancel; \
          node list; node token; node token --revoke; node resume m; client list; client top; client slow; \
          keyspace create a; keyspace copy a b; keyspace update a --quota 1GiB; keyspace show a; keyspace list; \
          keyspace locks a; keyspace disarm a; keyspace compact b --yes; debug log-level; \
@@ -81,7 +82,6 @@ fn what_cannot_be_undone_names_the_loss_and_needs_yes() {
         ("backup delete a", "all backups of keyspace a"),
         ("backup restore default --replace", "all keys and users"),
         ("cluster recover --lost m", "This removes m"),
-        ("upgrade finalize", "no node can return"),
     ] {
         let output = server.run(line);
         let printed = text(&output);

@@ -164,6 +164,7 @@ impl World {
             max_backlog_bytes: 1 << 30,
         };
         let assignment = Assignment {
+            version: crate::ActiveVersion::default(),
             target: target.into(),
             keyspace: NAME.into(),
             epoch: self.epoch + self.recovery_epoch,

@@ -464,3 +464,11 @@ pub(crate) fn name_of(nodes: &[placement::Node], id: u64) -> String {
         .find(|node| node.id == id)
         .map_or_else(|| format!("{id:x}"), placement::Node::label)
 }
+
+impl crate::read::Record for Job {
+    fn has_known_values(&self) -> bool {
+        let has_unknown_pass =
+            matches!(&self.work, Some(Work::Recovery(job)) if !job.has_known_pass());
+        JobState::is_valid(self.state) && !has_unknown_pass
+    }
+}

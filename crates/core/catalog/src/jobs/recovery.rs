@@ -41,6 +41,12 @@ pub struct Recovery {
     next: u64,
 }
 
+impl Recovery {
+    pub(super) fn has_known_pass(&self) -> bool {
+        Pass::is_valid(self.pass)
+    }
+}
+
 /// The job reads all descriptors once for each of the steps 2 to 4 of the [module](self).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
@@ -102,6 +108,7 @@ pub(super) fn begin(editor: &mut Editor<'_, '_>, lost: &[u64]) -> Result<u64, Er
         known.push(id);
     }
     super::follow::inherit_all(editor.txn, editor.facts.unix_time_s)?;
+    crate::upgrade::cancel_for_recovery(editor.txn)?;
     let mut job = match editor.txn.job(editor.txn.counts()?.recovery)? {
         Some(running) => running,
         None => super::begin(editor, "")?,

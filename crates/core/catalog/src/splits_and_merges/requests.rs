@@ -85,6 +85,10 @@ impl fmt::Display for SplitMergeRequest {
 }
 
 impl SplitMergeRequest {
+    pub(crate) fn has_known_reason(&self) -> bool {
+        SplitMergeReason::is_valid(self.reason)
+    }
+
     pub(super) fn kind(&self) -> &'static str {
         if self.is_merge { "merge" } else { "split" }
     }
@@ -241,7 +245,6 @@ pub(crate) fn request(
         let key = shown_key(&request.key);
         return Err(Error::Unsafe(format!("no range begins at {key}: see `quorate range list`")));
     }
-    editor.require_upgrade()?;
     if !request.reason().is_automatic() {
         keyspace.splits_and_merges.refused_merge.take_if(|refused| refused.key == request.key);
     }

@@ -5,16 +5,6 @@ use catalog::KeyspaceAction::{Abort, Create, Delete};
 use super::*;
 
 #[test]
-fn keyspaces_wait_for_the_end_of_a_rolling_upgrade() {
-    let mut leader = cluster(&THREE, Limits::default());
-    let old = Publish { node: 9, name: "m9".into(), client_urls: url(3), ..Publish::default() };
-    leader.request(old).unwrap();
-    assert_eq!(leader.change(Create, "a"), Err(Error::UpgradeUnfinished));
-    start(&mut leader, 9);
-    assert_eq!(leader.change(Create, "a"), Ok(()));
-}
-
-#[test]
 fn a_failed_creation_deletes_only_an_incomplete_keyspace() {
     let mut leader = cluster(&[LEADER], Limits::default());
     leader.begin_load("a").unwrap();

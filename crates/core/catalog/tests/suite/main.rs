@@ -14,6 +14,7 @@ mod ranges;
 mod safety;
 mod spans;
 mod splits_and_merges;
+mod upgrade;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,7 +73,7 @@ fn start(leader: &mut Leader, node: u64) {
         node,
         name: format!("m{node}"),
         client_urls: url(node + 1000),
-        feature_level: catalog::FEATURE_LEVEL,
+        versions: None,
         locality: Vec::new(),
     };
     assert_eq!(leader.request(publish), Ok(Response::Stored));

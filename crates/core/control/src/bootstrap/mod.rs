@@ -101,6 +101,9 @@ pub struct Cluster {
     /// bootstrapped by a node set.
     #[prost(fixed64, repeated, tag = "2")]
     pub initial_members: Vec<u64>,
+    /// The cluster version that the data directory of a new member gets. 0 in a new cluster.
+    #[prost(uint32, tag = "3")]
+    pub version: u32,
 }
 
 /// Whether a joining node belongs to a cluster. If members give different answers, the highest value is the most up to date.
@@ -314,6 +317,7 @@ impl JoiningNode {
         Decision::Start(Cluster {
             id: catalog::cluster_id(&ids),
             initial_members: self.seen.clone(),
+            version: 0,
         })
     }
 

@@ -312,7 +312,7 @@ fn reason(asking: &mut JoiningNode, answers: Vec<Answer>) -> String {
 }
 
 fn member(number: usize, cluster: u64) -> Answer {
-    let cluster = Cluster { id: cluster, initial_members: Vec::new() };
+    let cluster = Cluster { id: cluster, ..Cluster::default() };
     let state =
         MemberState { cluster, admission: Admission::Pending.into(), obstacle: String::new() };
     Answer { url: url(number), role: Some(Role::Member(state)) }

@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{Catalog as _, KeyspaceState, Placed, Refusal, SYSTEM_KEYSPACE, Sample};
+use catalog::{
+    Catalog as _, KeyspaceState, Placed, Refusal, SYSTEM_KEYSPACE, Sample, Upgrade, UpgradeStage,
+};
 use keyspace::Error;
 use multiraft::NodeId;
 use mvcc::View;
@@ -14,7 +16,7 @@ use super::{Problem, ProblemKind};
 use crate::reports::StalledShards;
 
 /// The kinds that [`find`] returns.
-pub(super) const KINDS: [ProblemKind; 14] = [
+pub(super) const KINDS: [ProblemKind; 15] = [
     ProblemKind::JobPaused,
     ProblemKind::LostRange,
     ProblemKind::NoQuorum,
@@ -29,6 +31,7 @@ pub(super) const KINDS: [ProblemKind; 14] = [
     ProblemKind::ConcentratedVoters,
     ProblemKind::Source,
     ProblemKind::ViolatedRules,
+    ProblemKind::Upgrade,
 ];
 
 /// The keyspaces that have one problem in common.
@@ -238,6 +241,7 @@ pub(super) fn find(
     problems.extend(super::margin::too_few_voters(&nodes, catalog.counts()?.expected_nodes));
     problems.extend(super::margin::concentrated_voters(&nodes));
     problems.extend(super::sources::find(catalog)?);
+    problems.extend(unfinished_upgrade(&Upgrade::of(catalog)?));
     // Check separately whether `default` has no range at all, because no descriptor shows that.
     if let Some(default) = catalog.keyspace(catalog::KeyspaceId::DEFAULT)?
         && default.ranges().len() == 0
@@ -298,6 +302,13 @@ fn no_commit_time(Placed { keyspace, range }: &Placed) -> Problem {
          update {name} --commit-wait=false`. See \"A clock is wrong\" in docs/guides/runbooks.md"
     );
     Problem::new(ProblemKind::NoCommitTime, name, text, remedy).of([name])
+}
+
+/// A new cluster that waits for an initial member has no upgrade. That member has its own problem.
+fn unfinished_upgrade(upgrade: &Upgrade) -> Option<Problem> {
+    (upgrade.stage() != UpgradeStage::Current && !upgrade.record.is_initial()).then(|| {
+        Problem::new(ProblemKind::Upgrade, upgrade.stage().name(), upgrade.text(), upgrade.remedy())
+    })
 }
 
 fn paused_job(job: &catalog::Job) -> Option<Problem> {

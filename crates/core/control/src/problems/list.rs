@@ -111,6 +111,8 @@ kinds! {
     Discovery = "discovery",
     /// An operator has paused the moves of replicas.
     PlacementPaused = "placement_paused",
+    /// The nodes run different releases, or an upgrade is not finalized.
+    Upgrade = "upgrade",
 }
 
 impl ProblemKind {
@@ -119,7 +121,7 @@ impl ProblemKind {
     pub fn is_seen_by_all(self) -> bool {
         use ProblemKind::{
             ConcentratedVoters, JobPaused, NodeDown, PlacementPaused, QuarantinedReplicas, Source,
-            TooFewReplicas, TooFewVoters, ViolatedRules,
+            TooFewReplicas, TooFewVoters, Upgrade, ViolatedRules,
         };
         self.is_critical()
             || matches!(
@@ -133,6 +135,7 @@ impl ProblemKind {
                     | Source
                     | ViolatedRules
                     | PlacementPaused
+                    | Upgrade
             )
     }
 

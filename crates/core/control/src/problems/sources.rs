@@ -15,6 +15,8 @@ pub(super) fn find(catalog: &View) -> Result<Vec<Problem>, Error> {
     }
     let jobs = catalog.running_jobs()?;
     let mut found = Vec::from_iter(jobs.iter().filter_map(problem));
+    let own = catalog.version_record()?.active().get();
+    found.extend(jobs.iter().filter_map(|job| later_source(job, own)));
     for follow in jobs.iter().filter_map(Job::follow) {
         let Some(Keyspace { name, settings, .. }) =
             catalog.keyspace(KeyspaceId(follow.keyspace))?
@@ -32,6 +34,20 @@ pub(super) fn find(catalog: &View) -> Result<Vec<Problem>, Error> {
         );
     }
     Ok(found)
+}
+
+/// A standby keeps following such a source, because an outdated copy would be worse than one that lacks a new option.
+fn later_source(job: &Job, own: u32) -> Option<Problem> {
+    let record = &job.follow()?.record;
+    let name = &job.keyspace;
+    (record.source_version > own && record.stage() < Stage::Promoted).then(|| {
+        let text = format!(
+            "the source of keyspace {name} has cluster version {}, but this cluster only {own}, so the copy may lack what that version adds",
+            record.source_version
+        );
+        let remedy = "upgrade this cluster, and run `quorate upgrade finalize`. Next time, finalize the standby first";
+        Problem::new(ProblemKind::Source, &format!("{name}/version"), text, remedy).of([name])
+    })
 }
 
 fn problem(job: &Job) -> Option<Problem> {

@@ -2,6 +2,8 @@
 //!
 //! Most entries have neither flags nor a lock. They are stored as they are, so clients of etcd and of Consul can share them. Others
 //! begin with a header: the byte 0xFF, which no text has, a JSON object, and a line feed.
+//!
+//! A later release or a client of etcd may write a header that this release cannot read. If it names a session, its lock counts as held.
 
 use std::time::Duration;
 
@@ -17,6 +19,12 @@ const HEADER_BYTES_MAX: usize = 256;
 
 /// The stored value of an entry is greater than this if a session holds it. The other fields of a header sort before `Session`.
 pub(super) const LOCKED_FROM: &[u8] = b"\xFF{\"S";
+
+/// The beginning of each header with a session.
+const LOCKED: &[u8] = b"\xFF{\"Session\"";
+
+/// Stands for the session in a header that cannot be read. No client has it.
+const UNKNOWN_SESSION: &str = "unknown";
 
 /// A key of Consul's API with its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,9 +76,35 @@ impl Entry {
 
     fn with_header(value: &Bytes) -> Option<Self> {
         let rest = value.strip_prefix(&[MARK])?;
-        let end = rest.iter().take(HEADER_BYTES_MAX).position(|byte| *byte == b'\n')?;
-        let header: Self = serde_json::from_slice(&rest[..end]).ok()?;
-        Some(Self { value: value.slice(end + 2..), ..header })
+        let end = rest.iter().take(HEADER_BYTES_MAX).position(|byte| *byte == b'\n');
+        let (header, content) = match end {
+            Some(end) => (&rest[..end], value.slice(end + 2..)),
+            None => (&[][..], value.clone()),
+        };
+        let header = match serde_json::from_slice(header) {
+            Ok(known) => known,
+            Err(_) if value.starts_with(LOCKED) => Self::locked_by_unknown_header(header),
+            Err(_) => return None,
+        };
+        Some(Self { value: content, ..header })
+    }
+
+    /// Takes what this release knows from a header that has more.
+    fn locked_by_unknown_header(header: &[u8]) -> Self {
+        let header: serde_json::Value = serde_json::from_slice(header).unwrap_or_default();
+        let session = &header["Session"];
+        let holder = Holder::deserialize(session).unwrap_or_else(|_| Holder {
+            id: session["ID"].as_str().unwrap_or(UNKNOWN_SESSION).to_owned(),
+            behavior: Behavior::Release,
+            lock_delay: Duration::ZERO,
+        });
+        let number = |name| header[name].as_u64().unwrap_or(0);
+        Self {
+            holder: Some(holder),
+            flags: number("Flags"),
+            lock_index: number("LockIndex"),
+            ..Self::default()
+        }
     }
 
     /// The stored value.
@@ -112,6 +146,23 @@ mod tests {
                     assert_eq!(Entry::decode(&stored), Some(entry));
                 }
             }
+        }
+    }
+
+    #[test]
+    fn a_lock_with_an_unknown_header_counts_as_held() {
+        let long =
+            format!(r#"{{"Session":{{"ID":"a"}},"New":"{}"}}"#, "x".repeat(HEADER_BYTES_MAX));
+        for (header, holder) in [
+            (r#"{"Session":{"ID":"a","Behavior":"release","LockDelay":"1s"},"New":1}"#, Some("a")),
+            (r#"{"Session":{"ID":"a","Behavior":"new"}}"#, Some("a")),
+            (r#"{"Session":["a","b"]}"#, Some(UNKNOWN_SESSION)),
+            (&long, Some(UNKNOWN_SESSION)),
+            (r#"{"Flags":1,"New":1}"#, None),
+        ] {
+            let value = [&[MARK], header.as_bytes(), b"\nvalue"].concat().into();
+            let stored = KeyValue { key: layout::entry("k"), value, ..KeyValue::default() };
+            assert_eq!(Entry::decode(&stored).unwrap().session(), holder, "{header}");
         }
     }
 }

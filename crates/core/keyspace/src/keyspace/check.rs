@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use cluster_version::ClusterVersion;
 use mvcc::View;
 use prost::Message;
 use proto::etcdserverpb::AlarmType;
@@ -34,7 +35,7 @@ pub struct HashReport {
     /// The id of the replica.
     #[prost(fixed64, tag = "2")]
     pub replica: u64,
-    /// The [hash](View::hash) of its state.
+    /// The [hash](Check::hash) of its state.
     #[prost(fixed32, tag = "3")]
     pub hash: u32,
     /// All replicas of the range, and whether each votes. The leader fills this in before the evaluation.
@@ -66,6 +67,9 @@ pub struct Check {
     /// The [oldest protected](View::protected_from) revision at that time.
     #[prost(int64, tag = "7")]
     pub protected_from: i64,
+    /// The cluster version at that time, which selects the hash function. So replicas of different releases use the same one.
+    #[prost(uint32, tag = "8")]
+    pub version: u32,
 }
 
 impl Check {
@@ -75,6 +79,19 @@ impl Check {
     /// If the state cannot be read.
     pub fn of(view: &View) -> Result<Self, Error> {
         Self::read(&Draft::new(view, None))
+    }
+
+    /// Hashes a state for its latest check. Calls `pause` after each row, so that the caller can limit the speed.
+    ///
+    /// # Errors
+    /// If the state cannot be read, or if this release does not know the hash function of the check.
+    pub fn hash(view: &View, pause: &dyn Fn()) -> Result<u32, Error> {
+        let version = ClusterVersion::new(Self::of(view)?.version);
+        version.check().map_err(|error| Error::Storage(format!("a corruption check {error}")))?;
+        let hash = view.hash_pausing(pause)?;
+        #[cfg(feature = "next-version")]
+        let hash = crate::next::hash(version, hash);
+        Ok(hash)
     }
 
     fn read(state: &Draft<'_>) -> Result<Self, Error> {
@@ -93,7 +110,11 @@ impl Check {
     }
 }
 
-pub(super) fn begin(draft: &mut Draft<'_>, began_s: u64) -> Result<(), Error> {
+pub(super) fn begin(
+    draft: &mut Draft<'_>,
+    began_s: u64,
+    version: ClusterVersion,
+) -> Result<(), Error> {
     let last = Check::read(draft)?;
     let compacted = draft.compacted().0;
     let protected_from = draft.protected_from().0;
@@ -103,6 +124,7 @@ pub(super) fn begin(draft: &mut Draft<'_>, began_s: u64) -> Result<(), Error> {
         began_s,
         compacted,
         protected_from,
+        version: version.field(),
         ..last
     }
     .write(draft);

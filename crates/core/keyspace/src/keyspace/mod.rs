@@ -56,7 +56,9 @@ pub(crate) fn evaluate(
         }
         Request::GuardList(_) => Response::GuardList(guards::list(draft)?),
         Request::ClearLock(lock) => guards::floor::clear(draft, lock).map(|()| Response::Stored)?,
-        Request::BeginCheck(now_s) => check::begin(draft, *now_s).map(|()| Response::Stored)?,
+        Request::BeginCheck(now_s) => {
+            check::begin(draft, *now_s, limits.cluster_version).map(|()| Response::Stored)?
+        }
         Request::ReportHash(report) => check::report(draft, report).map(|()| Response::Stored)?,
         Request::Protect(request) => {
             protected_revision::protect(draft, request).map(|()| Response::Stored)?

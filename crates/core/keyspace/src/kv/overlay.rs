@@ -50,9 +50,15 @@ pub(crate) struct Overlay {
     keys: BTreeMap<Bytes, VecDeque<Version>>,
     /// For each meta key, its values in flight, oldest first. No list is empty.
     meta: BTreeMap<Bytes, VecDeque<Option<Bytes>>>,
+    /// The version in which new proposals are encoded.
+    pub(crate) cluster_version: cluster_version::ClusterVersion,
 }
 
 impl Overlay {
+    pub(crate) fn new(cluster_version: cluster_version::ClusterVersion) -> Self {
+        Self { cluster_version, ..Self::default() }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.pending.len()
     }
@@ -131,6 +137,8 @@ impl Overlay {
             self.meta.entry(key.clone()).or_default().push_back(value.clone());
         }
         let encoded = write_batch.encode();
+        #[cfg(feature = "next-version")]
+        let encoded = crate::next::write_batch(self.cluster_version, encoded);
         self.add(write_batch, encoded.clone(), true);
         encoded
     }

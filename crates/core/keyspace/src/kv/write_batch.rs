@@ -1,8 +1,10 @@
 //! The content of a log entry: the changes that a request causes, not the request itself.
 //!
 //! Only the leader that proposes an entry evaluates the request. The other members decode the entry and make the same
-//! changes. The encoding is protobuf, so that later versions can add fields. There is no `.proto` file, because no
-//! other program reads it.
+//! changes. The encoding is protobuf. There is no `.proto` file, because no other program reads it.
+//!
+//! A write batch that uses an addition must name the cluster version of that addition. An older release then stops at the entry,
+//! instead of applying only a part of it.
 //!
 //! ```text
 //! 1 term       the term in which the leader evaluated the request; must be that of the log entry
@@ -10,7 +12,7 @@
 //! 3 changes    in order: 1 the encoded version, or 2 the deleted key; 3 the position, unless it is 0
 //! 4 rows       of the meta table: 1 key, 2 value; no value removes the row
 //! 5 compact    the new compacted revision
-//! 6 format     see below
+//! 6 version    the cluster version that a member must support; absent for the first
 //! 7 spans      deletions that do not name their keys: 1 the spans, 2 a lease, 3 the number of keys, 4 their size
 //! 8 preamble   only in a data range, and always first: what the sequencer must know, and its earlier decisions
 //! 9 fork       alone, without a term: begins a timeline
@@ -22,15 +24,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cluster_version::{ClusterVersion, Unsupported};
 use mvcc::{Batch, Change, Commit, DeletedSpan, KeySpan, LeaseId, Record, Revision, SpanDeletions};
 use prost::Message;
 use prost::encoding::{
-    DecodeContext, WireType, decode_key, encode_key, encode_varint, int64, skip_field, uint32,
-    uint64,
+    DecodeContext, WireType, decode_key, encode_key, encode_varint, int64, skip_field, uint64,
 };
 
 use crate::kv::range::Target;
-use crate::meta::{self, AuthRow};
+use crate::meta;
 use crate::split::Preamble;
 use crate::timelines::Fork;
 use crate::times::Stamp;
@@ -42,16 +44,9 @@ pub enum MalformedWriteBatch {
     /// The bytes cannot be decoded.
     #[error("write batch: {0}")]
     Encoding(String),
-    /// A newer version of this program has proposed it.
-    #[error(
-        "write batch: this member supports formats up to {known}, but the entry has format {found}: upgrade this member"
-    )]
-    Newer {
-        /// The format of the write batch.
-        found: u32,
-        /// The newest format that this version supports.
-        known: u32,
-    },
+    /// A later release has proposed it.
+    #[error("a write batch {0}")]
+    Later(#[from] Unsupported),
     /// A change is neither a version nor a deletion, or it has another revision than the commit.
     #[error("write batch: invalid change")]
     Change,
@@ -129,9 +124,8 @@ pub(crate) struct WriteBatchMessage {
     pub(crate) rows: Vec<RowMessage>,
     #[prost(int64, optional, tag = "5")]
     compact: Option<i64>,
-    /// The format that a member must support to apply the write batch; see [`FORMAT`].
     #[prost(uint32, tag = "6")]
-    format: u32,
+    version: u32,
     #[prost(message, optional, tag = "7")]
     spans: Option<SpanDeletionsMessage>,
     #[prost(message, optional, boxed, tag = "8")]
@@ -144,15 +138,6 @@ pub(crate) struct WriteBatchMessage {
     wait_ms: u64,
 }
 
-/// The newest format. If you add something that members must not ignore, increase it, and store the new format in the
-/// write batches that use the addition. Older members then stop at such an entry instead of applying only a part of it.
-const FORMAT: u32 = AUTHENTICATED;
-
-/// The format of write batches after which authentication is enabled. Older members would serve anonymous clients.
-const AUTHENTICATED: u32 = 2;
-
-/// The tag of the format, which is absent if it is 0.
-const FORMAT_TAG: u32 = 6;
 const SPANS_TAG: u32 = 7;
 const PREAMBLE_TAG: u32 = 8;
 const FORK_TAG: u32 = 9;
@@ -312,7 +297,7 @@ impl WriteBatch {
         self.rows.iter().any(|(key, _)| key == meta::GUARDS || is_raised_floor(key))
     }
 
-    /// The new [`AuthRow`], if the write batch changes users or roles.
+    /// The new [`AuthRow`](meta::AuthRow), if the write batch changes users or roles.
     pub(crate) fn auth_row(&self) -> Option<&Bytes> {
         // A transaction of the catalog changes keys and users together.
         self.rows.iter().find(|(key, _)| key == meta::AUTH)?.1.as_ref()
@@ -364,10 +349,6 @@ impl WriteBatch {
         if let Some(revision) = self.compact {
             int64::encode(5, &revision.0, &mut out);
         }
-        if self.auth_row().is_some_and(|row| AuthRow::decode(&row[..]).is_ok_and(|row| row.enabled))
-        {
-            uint32::encode(FORMAT_TAG, &AUTHENTICATED, &mut out);
-        }
         if let Some(deletions) = self.span_deletions() {
             prost::encoding::message::encode(
                 SPANS_TAG,
@@ -389,9 +370,9 @@ impl WriteBatch {
     pub(crate) fn decode(bytes: &Bytes) -> Result<Self, MalformedWriteBatch> {
         let message = WriteBatchMessage::decode(bytes.clone())
             .map_err(|error| MalformedWriteBatch::Encoding(error.to_string()))?;
-        if message.format > FORMAT {
-            return Err(MalformedWriteBatch::Newer { found: message.format, known: FORMAT });
-        }
+        ClusterVersion::new(message.version).check()?;
+        #[cfg(feature = "next-version")]
+        crate::next::check_write_batch(message.version, bytes)?;
         let mut changes = Vec::with_capacity(message.changes.len());
         for change in message.changes {
             changes.push(Change::try_from(change)?);
@@ -575,12 +556,12 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_rejected() {
+    fn a_later_version_is_refused_by_name() {
         let bytes = write_batch().encode();
         let mut message = WriteBatchMessage::decode(bytes).unwrap();
-        message.format = FORMAT + 1;
+        message.version = 99;
         let found = WriteBatch::decode(&message.encode_to_vec().into());
-        assert_eq!(found, Err(MalformedWriteBatch::Newer { found: FORMAT + 1, known: FORMAT }));
+        assert!(found.unwrap_err().to_string().starts_with("a write batch has cluster version 99"));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! | key | in | value |
 //! |---|---|---|
-//! | `split/holders/` lease | sequencer | the spans that may have keys of the lease |
+//! | `split/leased/` lease | sequencer | the spans that may have keys of the lease |
 //! | `split/layout` | sequencer | the [`Layout`] |
 //! | `split/range/` id | sequencer | a [`RangeRow`]; absent before the first report of the range |
 //! | `split/span` | data range | its [`DataSpan`] |
@@ -22,7 +22,7 @@ use crate::restore::Row;
 
 /// The prefix of all these rows.
 pub const PREFIX: &[u8] = b"split/";
-pub(crate) const LEASED_RANGES: &[u8] = b"split/holders/";
+pub(crate) const LEASED_RANGES: &[u8] = b"split/leased/";
 pub(crate) const LAYOUT: &[u8] = b"split/layout";
 pub(crate) const RANGES: &[u8] = b"split/range/";
 pub(crate) const SPAN: &[u8] = b"split/span";

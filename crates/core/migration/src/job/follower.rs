@@ -142,12 +142,14 @@ impl<H: Host> Follower<'_, H> {
         } else {
             format!("the copy is more than {LAG_MAX:?} behind")
         };
+        let history = self.member.current_history().await?;
         let change = Change {
             epoch: self.session.epoch,
             text,
             revision,
             source_revision,
-            source_settings: Some(self.member.current_history().await?.settings.into()),
+            source_settings: Some(history.settings.into()),
+            source_version: history.cluster_version,
             ..Action::Progress.into()
         };
         let stored = self.host.record(|_| true).await;

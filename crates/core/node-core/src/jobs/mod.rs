@@ -128,7 +128,7 @@ impl<E: Engine> Shard<E> {
             return Ok(());
         };
         self.shared.output.tasks.push(Task::paced(TaskKind::Hash, move |pause| {
-            let hash = view.hash_pausing(pause);
+            let hash = keyspace::Check::hash(&view, pause);
             Box::new(move |core, now| {
                 report.hash = hash.map_err(state_error)?;
                 core.shared.checks.hashed(now, range, report, core.shared.config.settings.shards);

@@ -32,6 +32,8 @@ pub(crate) struct Sender<'a> {
     pub(crate) now: Duration,
     /// Whether the frames leave only after a write to the log.
     pub(crate) waits_for_write: bool,
+    #[cfg(feature = "next-version")]
+    pub(crate) cluster_version: cluster_version::ClusterVersion,
 }
 
 /// A frame that takes no relay, and reports only the links.
@@ -140,6 +142,8 @@ impl FramesOut {
                 // The exact length would cost another pass over all entries.
                 let mut encoded = Vec::with_capacity(bytes + HEAD_BYTES);
                 frame.encode_raw(&mut encoded);
+                #[cfg(feature = "next-version")]
+                let encoded = crate::next::frame(sender.cluster_version, encoded);
                 let bytes = encoded.into();
                 out.push(match sender.links.relays().get(&to) {
                     None => FrameOut { to, lane, bytes },
@@ -188,6 +192,7 @@ mod tests {
                 control: None,
                 now: Duration::ZERO,
                 waits_for_write: false,
+                cluster_version: Default::default(),
             })
             .iter()
             .map(said)
@@ -214,6 +219,7 @@ mod tests {
                 control: None,
                 now: Duration::ZERO,
                 waits_for_write: false,
+                cluster_version: Default::default(),
             })
             .into_iter()
             .map(|out| {

@@ -11,6 +11,8 @@
 //! This module passes incoming frames to their ranges, and reacts when a peer is lost or stops.
 
 pub(super) mod contacts;
+#[cfg(feature = "next-version")]
+mod describe;
 pub(super) mod forwarder;
 pub(super) mod frames;
 pub(super) mod incoming;
@@ -72,12 +74,24 @@ impl<E: Engine> Shard<E> {
     }
 
     /// Decodes a frame without the sections for other shards.
-    fn decode(&self, from: NodeId, bytes: Bytes) -> Option<pb::Frame> {
+    fn decode(&mut self, from: NodeId, bytes: Bytes) -> Option<pb::Frame> {
+        #[cfg(feature = "next-version")]
+        let is_sealed =
+            cluster_version::next::is_running() && cluster_version::next::is_sealed(&bytes);
         let decoded = wire::sections::decode(bytes, |address| self.shared.is_own(address));
         if let Err(error) = &decoded {
             tracing::warn!(peer = format_args!("{:x}", from.0), %error, "malformed frame");
         }
-        decoded.ok()
+        let frame = decoded.ok()?;
+        if let Err(error) = cluster_version::ClusterVersion::new(frame.version).check() {
+            self.not_understood(from, &format_args!("a frame {error}"));
+            return None;
+        }
+        #[cfg(feature = "next-version")]
+        if crate::next::needs_seal(&frame) && !is_sealed {
+            return None;
+        }
+        Some(frame)
     }
 
     /// Sends a forwarding fence to each peer whose frames take a new route.
@@ -313,7 +327,7 @@ impl<E: Engine> Shard<E> {
 
     /// Logs that a message was ignored because this version does not support it. Logs once for each peer, because a
     /// newer version may send such messages all the time.
-    fn not_understood(&mut self, from: NodeId, error: &wire::Malformed) {
+    fn not_understood(&mut self, from: NodeId, error: &dyn std::fmt::Display) {
         if self.not_understood.insert(from) {
             let peer = format_args!("{:x}", from.0);
             tracing::warn!(peer, %error, "ignored a message; further ones from this peer are not logged");

@@ -368,6 +368,8 @@ impl<E: Engine> ShardState<E> {
     pub(super) fn sender(&self, now: Duration) -> Sender<'_> {
         let control = self.node.first().map(|first| &first.control);
         Sender {
+            #[cfg(feature = "next-version")]
+            cluster_version: self.node.cluster_version,
             process: self.config.process,
             links: &self.node.links,
             control,

@@ -39,6 +39,9 @@ impl<E: Engine> Shard<E> {
             NodeInput::Publish(description) => {
                 control.publish(now, *description).map_err(state_error)?
             }
+            NodeInput::VersionStored(is_durable) => {
+                control.version_stored(now, is_durable).map_err(state_error)?
+            }
             NodeInput::Objected { why, member, witness } => {
                 control.objected(now, member, witness, why)
             }
@@ -116,6 +119,7 @@ impl<E: Engine> Shard<E> {
                     )?;
                 }
                 Command::Load(permit, source) => self.start_load(now, *permit, source)?,
+                Command::StoreVersion(version) => self.shared.output.store_version = Some(version),
                 Command::ShowNodes => {
                     self.shared.output.nodes = Some(self.shared.node.nodes.all.clone())
                 }
@@ -183,6 +187,14 @@ impl<E: Engine> Shard<E> {
     }
 }
 
+/// Stops a node whose release lacks the version of its cluster. The data directory and the handshake normally keep such a node out.
+fn check_version(catalog: &View) -> Result<(), Fatal> {
+    let record = catalog.version_record().map_err(state_error)?;
+    let supported = cluster_version::supported();
+    // An earlier version is only one that the node replays.
+    Ok(supported.check(record.target().max(supported.oldest), &record.release)?)
+}
+
 /// The other shards.
 impl<E: Engine> Shard<E> {
     /// Passes changes of the catalog to control and to the other shards. Only the ranges of this shard remain in `changes`.
@@ -193,6 +205,7 @@ impl<E: Engine> Shard<E> {
         changes: &mut CatalogChanges,
     ) -> Result<(), Fatal> {
         let Some(first) = self.shared.node.first_mut() else { return Ok(()) };
+        check_version(catalog)?;
         let reader = self.groups[SYSTEM_RANGE].machine.state().reader();
         let control = &mut first.control;
         control.handle_catalog(now, reader, changes.jobs()).map_err(state_error)?;

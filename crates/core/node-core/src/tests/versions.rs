@@ -1,7 +1,7 @@
 //! A cluster with members of several versions.
 
 use super::*;
-use crate::versions::later;
+use crate::next::later;
 
 /// A member of a future version.
 const LATER: u64 = 1;

@@ -32,6 +32,9 @@ pub(crate) struct Frame {
     /// The answer to a fence, or the last message of a shard that stops as planned.
     #[prost(message, repeated, tag = "9")]
     pub(crate) missed: Vec<Missed>,
+    /// The cluster version that the recipient must support. Absent for the first, and if it may skip the fields that it does not know.
+    #[prost(uint32, tag = "10")]
+    pub(crate) version: u32,
     /// The progress of backups, for the leader of the catalog.
     #[prost(message, repeated, tag = "20")]
     pub(crate) backups: Vec<backup::Report>,

@@ -116,7 +116,7 @@ pub(crate) fn requests() -> Vec<Request> {
         node: 7,
         name: "a".into(),
         client_urls: vec!["http://a:1".into()],
-        feature_level: catalog::FEATURE_LEVEL,
+        versions: None,
         locality: Vec::new(),
     };
     vec![

@@ -60,7 +60,8 @@ impl ShardCount {
         if head.fence.is_some() || !head.missed.is_empty() {
             wanted.fill(true);
         }
-        let has_only_sections = head == pb::Frame { process: head.process, ..pb::Frame::default() };
+        let pb::Frame { process, version, .. } = head;
+        let has_only_sections = head == pb::Frame { process, version, ..pb::Frame::default() };
         wanted[ShardId::FIRST.0] |= !has_only_sections || !wanted.contains(&true);
         head.relayed
     }

@@ -673,7 +673,9 @@ impl Context {
         &self,
         messages: &mut dyn RequestStream,
     ) -> Result<Option<Q>, Failure> {
-        let request: Option<Q> = messages.next_request().await?.map(decode).transpose()?;
+        let message = messages.next_request().await?;
+        self.call.refuse_unknown(message.as_deref().unwrap_or_default())?;
+        let request: Option<Q> = message.map(decode).transpose()?;
         if let Some(request) = &request {
             self.api.metrics.received(self.call, request.encoded_len());
             self.record.received_on_stream();

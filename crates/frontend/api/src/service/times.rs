@@ -83,6 +83,7 @@ pub(crate) async fn timelines(
         timelines,
         cluster_id,
         settings: is_root.then_some(settings),
+        cluster_version: node.catalog().view().version_record()?.active().get(),
     })
 }
 

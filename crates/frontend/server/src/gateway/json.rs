@@ -1,42 +1,38 @@
 //! Converts between JSON and protobuf messages by the rules of the protobuf specification ("ProtoJSON format"), with
 //! etcd's choices: responses have the field names of the `.proto` files and contain no fields with default values, and
-//! unknown fields of requests are ignored.
+//! unknown fields of requests are ignored. Quorate's own methods refuse them.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use api::budget::Account;
 use api::{Call, Failure};
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor};
+use prost_reflect::{DeserializeOptions, DynamicMessage, Kind, MessageDescriptor};
 use serde_json::Value;
 
 use super::{invalid, large};
 use crate::grpc::frame::Source;
-
-static TYPES: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(proto::DESCRIPTORS).expect("the committed descriptors are valid")
-});
 
 /// The message types of a method.
 #[derive(Clone)]
 pub(super) struct Types {
     request: MessageDescriptor,
     response: MessageDescriptor,
+    refuses_unknown_fields: bool,
 }
 
 impl Types {
     pub(super) fn of(call: Call) -> Option<Types> {
-        let (service, method) = call.names();
-        let service = TYPES.get_service_by_name(service)?;
-        let method = service.methods().find(|known| known.name() == method)?;
-        Some(Types { request: method.input(), response: method.output() })
+        let method = call.descriptor()?;
+        let refuses_unknown_fields = call.is_extension();
+        Some(Types { request: method.input(), response: method.output(), refuses_unknown_fields })
     }
 
     /// Encodes a request.
     pub(super) fn encode(&self, mut value: Value) -> Result<Bytes, Failure> {
         join_base64_lines(&mut value, &Kind::Message(self.request.clone()));
-        let options = DeserializeOptions::new().deny_unknown_fields(false);
+        let options = DeserializeOptions::new().deny_unknown_fields(self.refuses_unknown_fields);
         let kind = self.request.clone();
         let message = DynamicMessage::deserialize_with_options(kind, value, &options);
         message.map(|message| message.encode_to_vec().into()).map_err(invalid)

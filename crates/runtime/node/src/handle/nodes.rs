@@ -11,7 +11,6 @@ use node_core::NodeInput;
 use node_core::{Problem, ProblemKind};
 use placement::{Node, Placement};
 use tokio::sync::mpsc;
-use vfs::RealDisk;
 
 use super::Handle;
 use crate::runtime::Reply;
@@ -151,23 +150,13 @@ impl Handle {
     pub async fn recover_catalog(&self, lost: Vec<NodeId>) -> Result<(), Error> {
         self.catalog().ask(Reply::Ready, |token| NodeInput::Recover(token, lost).into()).await
     }
+}
 
-    /// The [`catalog::FEATURE_LEVEL`] that this member may publish. It is lower while the previous version can still use the
+impl super::NodeResources {
+    /// The cluster version that each member must support, as far as this node knows. After a restart, its catalog may be older than its
     /// data directory.
-    #[must_use]
-    pub fn feature_level(&self) -> u32 {
-        catalog::FEATURE_LEVEL - u32::from(!self.shared.is_upgraded.load(Ordering::Relaxed))
-    }
-
-    /// Marks the data directory, so that the previous version refuses it from now on.
-    ///
-    /// # Errors
-    /// If the directory cannot be written.
-    pub fn finalize_upgrade(&self) -> Result<(), Error> {
-        let data_dir = self.shared.data_dir.lock().unwrap_or_else(PoisonError::into_inner);
-        storage::data_dir::raise_format(&RealDisk, &data_dir, storage::data_dir::FORMAT)
-            .map_err(|error| Error::Storage(error.to_string()))?;
-        self.shared.is_upgraded.store(true, Ordering::Relaxed);
-        Ok(())
+    pub(crate) fn needed_version(&self) -> cluster_version::ClusterVersion {
+        let record = self.catalog.view().version_record().unwrap_or_default();
+        record.target().max(self.version_at_start)
     }
 }

@@ -21,8 +21,10 @@ pub(super) async fn answer(
         Ok(admission) => (admission, String::new()),
         Err(error) => (Admission::Pending, error.to_string()),
     };
+    // Read the version after the admission, so that it is not older than the catalog which lists the node.
+    let version = catalog.shared.needed_version().get();
     MemberState {
-        cluster: Cluster { id: catalog.cluster_id(), initial_members },
+        cluster: Cluster { id: catalog.cluster_id(), initial_members, version },
         admission: admission.into(),
         obstacle,
     }

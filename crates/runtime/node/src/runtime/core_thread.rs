@@ -315,6 +315,9 @@ impl CoreThread {
         if !output.crashes.is_empty() {
             self.shared.crash_file.store(&output.crashes);
         }
+        if let Some(version) = output.store_version {
+            self.store_version(version);
+        }
         for write in output.writes.drain(..) {
             let _ = self.services.log.commands.send(LogCommand::Write(write));
         }
@@ -365,6 +368,25 @@ impl CoreThread {
         if let Some(report) = output.quorum {
             report.log();
         }
+    }
+
+    /// Writes the version of the data directory on another thread. The node waits for that thread before it unlocks the directory.
+    fn store_version(&self, version: cluster_version::DirectoryVersion) {
+        let shared = Arc::clone(&self.shared);
+        let inbox = self.inbox.clone();
+        self.services.snapshots.runtime.spawn_blocking(move || {
+            let owner = storage::Identity { cluster_id: shared.cluster_id, member_id: shared.node.0 };
+            let written = storage::data_dir::write_owner(&shared.side_files, owner, version);
+            match &written {
+                Ok(()) => tracing::info!(
+                    version = version.stored.get(),
+                    confirmed = version.confirmed.map(|confirmed| confirmed.get()),
+                    "stored the cluster version in the data directory"
+                ),
+                Err(error) => tracing::warn!(%error, "cannot store the cluster version, so the finalization of an upgrade waits"),
+            }
+            inbox.node_input(NodeInput::VersionStored(written.is_ok()));
+        });
     }
 
     /// Sends the answers in the output to their recipients. If a client has disconnected, its response is dropped.

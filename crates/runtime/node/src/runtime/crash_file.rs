@@ -3,12 +3,14 @@
 //! The file `crashes` in the data directory is text:
 //!
 //! ```text
+//! quorate crashes
+//! version 1
 //! crashed 7
 //! range 7 deaths 1 retries 0 replayed 0
 //! incident job 4 crash 8127
 //! ```
 //!
-//! The first line says why the process has died, if it dies now. It has a fixed length, so that a thread can overwrite it without
+//! After the [`HEADER`], the first line says why the process has died, if it dies now. It has a fixed length, so that a thread can overwrite it without
 //! any memory. The next start adds it to the counts in the other lines.
 //!
 //! | first line | written | counts as a death |
@@ -29,20 +31,24 @@
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write as _};
-use std::os::unix::fs::FileExt as _;
-use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use catalog::{Incident, Owner, SYSTEM_RANGE};
 use multiraft::RangeId;
 use node_core::{Blame, Crashes, DEATHS_MAX};
+use storage::SideFiles;
+use vfs::{Disk, DiskFile};
 
 use super::{guard, watchdog};
+use crate::side_files::CRASHES;
 
-pub(super) const FILE: &str = "crashes";
+/// The first two lines. The file changes in place, so it has no checksum.
+const HEADER: &str = "quorate crashes\nversion 1\n";
+
+/// A larger file is read only this far.
+const BYTES_MAX: u64 = 16 << 20;
 
 /// The length of the first line, with its end.
 const FIRST_LINE_BYTES: usize = 40;
@@ -111,17 +117,17 @@ impl Contents {
 
 /// The open file of a node.
 pub(crate) struct CrashFile {
-    file: File,
+    file: Box<dyn DiskFile>,
     contents: Mutex<Contents>,
 }
 
 impl CrashFile {
     /// Counts the death of the last process.
-    pub(super) fn open(data_dir: &Path) -> io::Result<Self> {
-        let path = data_dir.join(FILE);
-        let file = File::options().write(true).create(true).truncate(false).open(&path)?;
-        let Contents { cause, mut counts, incidents } =
-            parse(&String::from_utf8_lossy(&std::fs::read(&path)?));
+    pub(super) fn open(files: &SideFiles<impl Disk>) -> io::Result<Self> {
+        let file = Box::new(files.open_or_create(CRASHES).map_err(io::Error::other)?);
+        let mut bytes = vec![0; usize::try_from(file.len()?.min(BYTES_MAX)).unwrap_or(0)];
+        file.read_at(&mut bytes, 0)?;
+        let Contents { cause, mut counts, incidents } = parse(&String::from_utf8_lossy(&bytes));
         for (&range, Counts { crashes, replayed }) in &mut counts {
             let is_blamed = [Cause::Crashed(range), Cause::Replays(range)].contains(&cause);
             // The last process has run this replica, and has survived it.
@@ -143,7 +149,7 @@ impl CrashFile {
         if let Cause::OwnerCrashed(owner) | Cause::Suspect(owner) = cause {
             contents.add_incident(owner, false);
         }
-        write_all(&file, &contents);
+        write_all(&*file, &contents);
         Ok(Self { file, contents: Mutex::new(contents) })
     }
 
@@ -183,7 +189,7 @@ impl CrashFile {
                 None => counts.remove(&range),
             };
         }
-        write_all(&self.file, &contents);
+        write_all(&*self.file, &contents);
     }
 
     /// The incidents that the catalog may not have yet.
@@ -194,13 +200,13 @@ impl CrashFile {
     pub(super) fn add_incident(&self, owner: Owner, is_stall: bool) {
         let mut contents = self.lock();
         contents.add_incident(owner, is_stall);
-        write_all(&self.file, &contents);
+        write_all(&*self.file, &contents);
     }
 
     pub(super) fn forget_incident(&self, id: u64) {
         let mut contents = self.lock();
         contents.incidents.retain(|one| one.id != id);
-        write_all(&self.file, &contents);
+        write_all(&*self.file, &contents);
     }
 
     /// Notes the owner that takes much memory, if there is one. A replay remains the first suspect.
@@ -224,7 +230,7 @@ impl CrashFile {
     fn replace_cause(&self, current: &mut Cause, cause: Cause) {
         if *current != cause && !matches!(current, Cause::Crashed(_) | Cause::OwnerCrashed(_)) {
             *current = cause;
-            let _best_effort = self.file.write_all_at(&first_line(cause), 0);
+            let _best_effort = self.file.write_at(&first_line(cause), HEADER.len() as u64);
         }
     }
 
@@ -246,8 +252,8 @@ fn first_line(cause: Cause) -> [u8; FIRST_LINE_BYTES] {
     line
 }
 
-fn write_all(file: &File, Contents { cause, counts, incidents }: &Contents) {
-    let mut text = first_line(*cause).to_vec();
+fn write_all(file: &dyn DiskFile, Contents { cause, counts, incidents }: &Contents) {
+    let mut text = [HEADER.as_bytes(), &first_line(*cause)].concat();
     for &Incident { owner, id, is_stall, .. } in incidents {
         let Some(owner) = owner else { continue };
         let kind = if is_stall { "stall" } else { "crash" };
@@ -258,7 +264,7 @@ fn write_all(file: &File, Contents { cause, counts, incidents }: &Contents) {
             format!("range {} deaths {deaths} retries {retries} replayed {replayed}\n", range.0);
         text.extend(line.bytes());
     }
-    if let Err(error) = file.write_all_at(&text, 0).and_then(|()| file.set_len(text.len() as u64)) {
+    if let Err(error) = file.write_at(&text, 0).and_then(|()| file.set_len(text.len() as u64)) {
         tracing::warn!(%error, "cannot store which ranges have crashed this node");
     }
 }
@@ -302,17 +308,25 @@ fn parse(text: &str) -> Contents {
 
 #[cfg(test)]
 mod tests {
+    use vfs::SimDisk;
+
     use super::*;
 
     const RANGE: RangeId = RangeId(7);
 
     /// Runs `life` as a process. Returns the deaths that the next one would count.
-    fn deaths_after(directory: &Path, life: impl FnOnce(&CrashFile) + Send) -> u32 {
-        let file = Arc::new(CrashFile::open(directory).unwrap());
+    fn deaths_after(disk: &SimDisk, life: impl FnOnce(&CrashFile) + Send) -> u32 {
+        let file = Arc::new(CrashFile::on(disk.clone()));
         drop(file.watch(|| life(&file)));
-        let copy = tempfile::tempdir().unwrap();
-        std::fs::copy(directory.join(FILE), copy.path().join(FILE)).unwrap();
-        CrashFile::open(copy.path()).unwrap().crashes().values().map(|one| one.deaths).sum()
+        CrashFile::on(disk.fork(1)).crashes().values().map(|one| one.deaths).sum()
+    }
+
+    impl CrashFile {
+        pub(crate) fn on(disk: SimDisk) -> Self {
+            let dir = std::path::Path::new("/data");
+            disk.create_dir_all(dir).unwrap();
+            Self::open(&SideFiles::new(disk, dir)).unwrap()
+        }
     }
 
     fn panic_in(range: RangeId) {
@@ -322,26 +336,26 @@ mod tests {
 
     #[test]
     fn only_a_panic_in_the_work_for_a_keyspace_counts() {
-        let directory = tempfile::tempdir().unwrap();
+        let disk = SimDisk::new(1);
         let after_work = |_: &CrashFile| {
             drop(Blame::on(RANGE));
             panic!("as ordered");
         };
-        assert_eq!(deaths_after(directory.path(), after_work), 0);
-        assert_eq!(deaths_after(directory.path(), |_| panic_in(SYSTEM_RANGE)), 0);
-        assert_eq!(deaths_after(directory.path(), |_| panic_in(RANGE)), 1);
-        assert_eq!(deaths_after(directory.path(), |_| {}), 1);
-        assert_eq!(deaths_after(directory.path(), |_| panic_in(RANGE)), 2);
+        assert_eq!(deaths_after(&disk, after_work), 0);
+        assert_eq!(deaths_after(&disk, |_| panic_in(SYSTEM_RANGE)), 0);
+        assert_eq!(deaths_after(&disk, |_| panic_in(RANGE)), 1);
+        assert_eq!(deaths_after(&disk, |_| {}), 1);
+        assert_eq!(deaths_after(&disk, |_| panic_in(RANGE)), 2);
         let retry =
             |file: &CrashFile| file.store(&[(RANGE, Some(Crashes { deaths: 0, retries: 1 }))]);
-        assert_eq!(deaths_after(directory.path(), retry), 0);
+        assert_eq!(deaths_after(&disk, retry), 0);
     }
 
     #[test]
     fn kills_during_a_replay_add_up_only_in_a_row() {
-        let directory = tempfile::tempdir().unwrap();
+        let disk = SimDisk::new(1);
         let killed = |during_replay: bool| {
-            deaths_after(directory.path(), move |file| {
+            deaths_after(&disk, move |file| {
                 file.set_replayed(Some(RANGE));
                 file.set_replayed(during_replay.then_some(RANGE));
             })

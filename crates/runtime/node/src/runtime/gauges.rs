@@ -80,6 +80,8 @@ impl Gauges {
         shard.step(reading.now, NodeInput::WallTime(reading.unix_time, reading.error()).into())?;
         let error_s = reading.bound.map_or(f64::INFINITY, |bound| bound.as_secs_f64());
         self.shared.metrics.clock_error_seconds.set(error_s);
+        let version = first(shard).control().view().cluster_version;
+        self.shared.metrics.cluster_version.set(version.get().into());
         // Idle peers report rarely, so their proofs expire. Their median still keeps a wrong clock unusable.
         let clock = first(shard).control().view().clock;
         let is_small = reading.error().is_some_and(|error| error <= control::CLOCK_ERROR_MAX);

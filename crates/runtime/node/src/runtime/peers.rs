@@ -97,6 +97,10 @@ impl Inbound for FromPeers {
         }
     }
 
+    fn needed_version(&self) -> cluster_version::ClusterVersion {
+        self.shared.needed_version()
+    }
+
     fn was_removed(&self, node: NodeId) -> bool {
         let view = self.shared.catalog.view();
         view.node_record(node.0).is_ok_and(|found| found.is_some_and(|node| node.is_removed))

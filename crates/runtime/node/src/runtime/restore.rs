@@ -33,15 +33,13 @@ use node_core::boot;
 use node_core::{initial_members, membership_row};
 use raft::{LogIndex, LogPosition, Restored};
 use storage::{DataDir, DataDirError, EngineOptions, Identity};
-use vfs::{Disk as _, RealDisk};
+use vfs::RealDisk;
 
 use super::start::{self, StartError};
 use crate::Engine;
 use crate::config::Config;
+use crate::side_files::RESTORING;
 use crate::state_engine::{self, StateEngineError};
-
-/// The marker file of a restore in progress.
-const RESTORING: &str = "restoring";
 
 /// The position of the restored state in the log. A member that joins later has a shorter log, and receives the state.
 const POSITION: LogPosition = LogPosition {
@@ -309,8 +307,6 @@ fn is_free(path: &Path, what: &'static str) -> Result<bool, RestoreError> {
 
 /// A data directory to which a state is being written.
 struct Building {
-    /// The file that marks the directory as incomplete.
-    mark: PathBuf,
     identity: Identity,
     members: Vec<catalog::InitialMember>,
     restore: Restore,
@@ -323,9 +319,7 @@ impl Building {
         data: &DataDir<RealDisk>,
         revisions: RestoredRevisions,
     ) -> Result<Self, RestoreError> {
-        let mark = data.path().join(RESTORING);
-        fs::File::create(&mark).and_then(|file| file.sync_all()).map_err(io_error(&mark))?;
-        RealDisk.sync_dir(data.path()).map_err(io_error(data.path()))?;
+        data.side_files().mark(RESTORING)?;
         let (members, mut identity) = start::bootstrap_identity(config)?;
         let parts = [identity.cluster_id, revisions.revision.0.cast_unsigned()];
         identity.cluster_id = catalog::cluster_id(&parts.into());
@@ -337,7 +331,7 @@ impl Building {
         {
             restore.row((key, value))?;
         }
-        Ok(Self { mark, identity, members, restore })
+        Ok(Self { identity, members, restore })
     }
 
     /// Completes the state, and creates the log after it.
@@ -355,7 +349,7 @@ impl Building {
         drop(engine);
         start::make_log(config, data, self.identity)?;
         data.claim(self.identity)?;
-        fs::remove_file(&self.mark).map_err(io_error(&self.mark))?;
+        data.side_files().remove(RESTORING)?;
         Ok(self.identity)
     }
 }
@@ -376,7 +370,7 @@ fn clear(config: &Config, data: &DataDir<RealDisk>, existed: bool) {
             return;
         }
     }
-    let _may_not_be_there = fs::remove_file(data.path().join(RESTORING));
+    let _may_not_be_there = data.side_files().remove(RESTORING);
     let _may_not_be_there = fs::remove_file(data.path().join(storage::data_dir::LOCK));
     if !existed {
         let _may_hold_something = fs::remove_dir(data.path());
@@ -388,8 +382,7 @@ fn clear(config: &Config, data: &DataDir<RealDisk>, existed: bool) {
 /// # Errors
 /// Returns [`StartError::Corrupt`] if the restore is incomplete.
 pub(super) fn refuse_unfinished(data: &DataDir<RealDisk>) -> Result<(), StartError> {
-    let mark = data.path().join(RESTORING);
-    if !mark.exists() {
+    if !data.side_files().has(RESTORING)? {
         return Ok(());
     }
     if data.identity().is_none() {
@@ -399,5 +392,5 @@ pub(super) fn refuse_unfinished(data: &DataDir<RealDisk>) -> Result<(), StartErr
             data.path().display()
         )));
     }
-    Ok(fs::remove_file(&mark)?)
+    Ok(data.side_files().remove(RESTORING)?)
 }

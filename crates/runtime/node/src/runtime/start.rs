@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use catalog::{Catalog as _, InitialMember, PeerAddress, Relocation, SYSTEM_RANGE};
+use cluster_version::ClusterVersion;
 use keyspace::Machine;
 use multiraft::{NodeId, Store};
 use mvcc::engine::partition::Partition;
@@ -24,7 +25,7 @@ use raft::{Raft, ReplicaId};
 use storage::log::{Log, OpenError, Recovered};
 use storage::{DataDir, DataDirError, EngineOptions, Identity};
 use tokio::sync::oneshot;
-use vfs::{Disk as _, RealDisk};
+use vfs::RealDisk;
 
 use self::join::{ask_members, block_on, join, refuse_second_life};
 use super::clock::Clock;
@@ -44,6 +45,7 @@ use crate::config::Config;
 use crate::handle::{Handle, NodeResources, Served};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
+use crate::side_files::{BOOTSTRAP, NEW_ID, ROLLED_BACK};
 use crate::state_engine::{self, StateEngineError};
 use crate::transport::hello::DescribedMember;
 use crate::transport::{self, Links, Port, Transport, Verifier};
@@ -152,19 +154,20 @@ impl Node {
             Some(identity) => identity,
             None => bootstrap_or_join(config, &links, &mut data)?,
         };
-        bootstrap::forget_joining_node(data.path())?;
+        let files = data.side_files();
+        // A member must not reuse the id that it had while joining, if it loses its other files.
+        files.remove(NEW_ID)?;
         let Memory { engine_cache_bytes, memtable_flush_bytes, memtable_bytes_max, .. } =
             config.memory;
         tracing::info!(engine_cache_bytes, memtable_flush_bytes, memtable_bytes_max, "memory");
         tracing::info!(core_threads = config.core.shards.get(), "core threads");
-        let verdict = data.path().join(transport::ROLLED_BACK_FILE);
-        let is_rolled_back = verdict.try_exists()?;
+        let is_rolled_back = files.has(ROLLED_BACK)?;
         if is_rolled_back && !config.force_new_cluster {
             return Err(StartError::RolledBack);
         }
         let parts = restore(config, &data, identity)?;
         if is_rolled_back {
-            fs::remove_file(verdict).and_then(|()| RealDisk.sync_dir(data.path()))?;
+            files.remove(ROLLED_BACK)?;
         }
         run(config, data, identity, (links, ports), parts)
     }
@@ -237,9 +240,6 @@ fn replica(id: u64) -> Result<ReplicaId, StartError> {
     ReplicaId::new(id).ok_or_else(|| StartError::Corrupt("a member with id 0".to_owned()))
 }
 
-/// The marker file of a first start in progress.
-const BOOTSTRAP: &str = "bootstrap";
-
 /// Executes the first start of a member, which creates a cluster together with the others or joins one.
 fn bootstrap_or_join(
     config: &Config,
@@ -253,7 +253,9 @@ fn bootstrap_or_join(
         block_on(refuse_second_life(config, links, identity))?;
         (Some(members), identity)
     } else {
-        (None, block_on(join(config, links))?)
+        let (identity, version) = block_on(join(config, links))?;
+        data.adopt(version)?;
+        (None, identity)
     };
     create(config, data, identity, initial_members.as_deref()).map(|()| identity)
 }
@@ -262,7 +264,7 @@ fn bootstrap_or_join(
 fn refuse_ownerless(config: &Config, data: &DataDir<RealDisk>) -> Result<(), StartError> {
     let holds_data =
         |dir: &Path| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
-    if !data.path().join(BOOTSTRAP).exists()
+    if !data.side_files().has(BOOTSTRAP)?
         && (holds_data(&log_dir(config, data)) || holds_data(&data.engine_dir()))
     {
         return Err(StartError::Corrupt(format!(
@@ -284,17 +286,11 @@ fn create(
     identity: Identity,
     initial_members: Option<&[InitialMember]>,
 ) -> Result<(), StartError> {
-    let mark = data.path().join(BOOTSTRAP);
     let log = log_dir(config, data);
-    let io = |path: &Path| {
-        let path = path.to_owned();
-        move |source| DataDirError::Io { path, source }
-    };
-    fs::File::create(&mark).and_then(|file| file.sync_all()).map_err(io(&mark))?;
-    RealDisk.sync_dir(data.path()).map_err(io(data.path()))?;
+    data.side_files().mark(BOOTSTRAP)?;
     match fs::remove_dir_all(&log) {
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
-            return Err(io(&log)(source).into());
+            return Err(DataDirError::Io { path: log, source }.into());
         }
         _ => {}
     }
@@ -306,8 +302,7 @@ fn create(
     drop(engine);
     make_log(config, data, identity)?;
     data.claim(identity)?;
-    fs::remove_file(&mark).map_err(io(&mark))?;
-    Ok(())
+    Ok(data.side_files().remove(BOOTSTRAP)?)
 }
 
 /// Creates an empty log.
@@ -454,10 +449,11 @@ fn restore(
     raft_config.fortify = true;
     raft_config.recent_bytes_max = config.memory.log_cache_bytes;
     raft_config.uncommitted_bytes_max = config.uncommitted_bytes_max;
-    let crash_file = Arc::new(super::CrashFile::open(data.path())?);
+    let crash_file = Arc::new(super::CrashFile::open(&data.side_files())?);
     let mut core_config = core_config(config, machine_config, raft_config.clone());
     core_config.crashes = crash_file.crashes();
     core_config.relocation = relocation.clone();
+    core_config.directory_version = data.version();
     let raft = Raft::new(Duration::ZERO, raft_config, restored).map_err(unreadable)?;
     let store = Store::open(Duration::ZERO, core_config.node, store_config(config), record)
         .map_err(|error| StartError::Config(error.to_owned()))?;
@@ -473,6 +469,7 @@ fn core_config(config: &Config, machine: keyspace::Config, replica: raft::Config
         settings: config.core,
         crashes: BTreeMap::new(),
         relocation: Relocation::default(),
+        directory_version: Default::default(),
         high_priority: ranges::high_priority(config),
         normal_priority: ranges::normal_priority(config),
         flight_bytes_max: config.memory.client_bytes / 8,
@@ -522,7 +519,7 @@ fn process_number(seed: u64) -> u32 {
 fn shared(
     config: &Config,
     member: &Arc<transport::Member>,
-    is_upgraded: bool,
+    version_at_start: ClusterVersion,
     core: &Shard<Engine>,
     metrics: &Arc<Metrics>,
     (pacer, crash_file): (&Arc<SleepingPacer>, Arc<super::CrashFile>),
@@ -558,8 +555,8 @@ fn shared(
         forwarded: Mutex::default(),
         calls: Mutex::default(),
         catalog_limits: config.core.catalog_limits,
-        data_dir: Mutex::new(config.data_dir.clone()),
-        is_upgraded: is_upgraded.into(),
+        side_files: config.side_files(),
+        version_at_start,
         awaits_replicas: false.into(),
         awaits_restore: false.into(),
     }
@@ -578,13 +575,13 @@ fn run(
     let first = &shards[0];
     let metrics = Arc::new(Metrics::new());
     let links = Arc::new(links);
-    let verifier = Verifier::open(data.path(), node, bootstrap::random()?, log.synced_position())?;
+    let verifier =
+        Verifier::open(data.side_files(), node, bootstrap::random()?, log.synced_position())?;
     verifier.identities().relocate(relocation.addresses.clone());
     let cluster_id = identity.cluster_id;
     let own = Arc::new(transport::Member { cluster_id, node, links: Arc::clone(&links), verifier });
-    let is_upgraded =
-        storage::data_dir::format(&RealDisk, data.path())? == storage::data_dir::FORMAT;
-    let shared = Arc::new(shared(config, &own, is_upgraded, first, &metrics, (&pacer, crash_file)));
+    let version = data.version().stored;
+    let shared = Arc::new(shared(config, &own, version, first, &metrics, (&pacer, crash_file)));
     let mut threads = Vec::new();
     let (runtime, peers_stop, peers_thread) = peer_runtime()?;
     threads.push(peers_thread);
@@ -595,10 +592,10 @@ fn run(
         inbox: inbox.clone(),
         shared: Arc::clone(&shared),
         receiving,
-        initial_members: bootstrap::initial_member_ids(data.path())?,
+        initial_members: bootstrap::initial_member_ids(&shared.side_files)?,
         committed_at_start,
     });
-    bootstrap::await_replicas(config, data.path(), &shared, &runtime);
+    bootstrap::await_replicas(config, &shared, &runtime)?;
     let known_peers = known_peers(config, &links, node, catalog_of(first))?;
     let transport =
         Transport::start(own, ports, from_peers, runtime.clone(), metrics.sent.clone())?;
@@ -691,7 +688,7 @@ fn known_peers(
     }
     let members = match &config.set {
         Some(set) => bootstrap::ask_members(set, links, own.0)?,
-        None => block_on(ask_members(config, links))?.1,
+        None => block_on(ask_members(config, links))?.members,
     };
     let address =
         |one: DescribedMember| PeerAddress { node: one.id, urls: one.peer_urls, version: 0 };

@@ -12,21 +12,6 @@ use crate::config::Config;
 /// The beginning of the names of directories with data that was set aside.
 const ASIDE: &str = "before-repair-";
 
-/// The entries of a data directory that belong to its member, in the order in which they are moved. Without the first, the
-/// member cannot start with the remains of the others.
-const ENTRIES: [&str; 10] = [
-    "identity",
-    "incarnations",
-    crate::transport::ROLLED_BACK_FILE,
-    super::start::relocation::FILE,
-    "crashes",
-    "log",
-    "tables",
-    "engine",
-    "state",
-    "ranges",
-];
-
 /// A locked data directory. It may be corrupt in any way.
 pub struct Stopped {
     data_dir: PathBuf,
@@ -38,16 +23,22 @@ impl Stopped {
     /// Locks the data directory.
     ///
     /// # Errors
-    /// If a member is running with it, or it does not exist.
+    /// If a member is running with it, if it does not exist, or if it needs another release.
     pub fn open(config: &Config) -> Result<Self, DataDirError> {
         let lock = data_dir::lock(&RealDisk, &config.data_dir)?;
+        // The new member would need that release, too.
+        if let Err(error) = data_dir::read_owner(&RealDisk, &config.data_dir)
+            && error.is_of_other_release()
+        {
+            return Err(error);
+        }
         Ok(Self { data_dir: config.data_dir.clone(), log_dir: config.log_dir.clone(), _lock: lock })
     }
 
     /// The owner of the data, unless the file that names it is missing or corrupt.
     #[must_use]
     pub fn identity(&self) -> Option<Identity> {
-        data_dir::read_identity(&RealDisk, &self.data_dir).ok().flatten()
+        Some(data_dir::read_owner(&RealDisk, &self.data_dir).ok()??.0)
     }
 
     /// Moves the state and the log away, so that a new member can use the directory. Returns the directories that contain
@@ -57,7 +48,9 @@ impl Stopped {
     /// Those of the file system.
     pub fn set_aside(self) -> io::Result<Vec<PathBuf>> {
         let mut kept = Vec::new();
-        let own = ENTRIES.iter().map(|name| self.data_dir.join(name));
+        // The identity moves first. Without it, the member cannot start with the remains of the others.
+        let names = data_dir::CONTENT.into_iter().rev().chain(crate::side_files::OF_MEMBER);
+        let own = names.map(|name| self.data_dir.join(name));
         kept.extend(move_into(&self.data_dir, own.filter(|path| path.exists()).collect())?);
         // A new member deletes the directory of its log with everything in it.
         if let Some(log) = self.log_dir.filter(|log| log.exists()) {

@@ -165,16 +165,15 @@ impl JoiningNodePort {
             _ => Stream::Left(socket),
         };
         let hello = hello::accept(&mut stream).await?;
-        let welcome =
-            if hello.purpose() == Purpose::Bootstrap && hello.version == hello::PROTOCOL_VERSION {
-                let answer = self.answer.borrow().clone();
-                respond(&self.links, hello, |_| std::future::ready(answer)).await
-            } else {
-                Welcome {
-                    refusal: "the node at this address has no data, and waits to join".to_owned(),
-                    ..Welcome::default()
-                }
-            };
+        let welcome = if hello.purpose() == Purpose::Bootstrap {
+            let answer = self.answer.borrow().clone();
+            respond(&self.links, hello, |_| std::future::ready(answer)).await
+        } else {
+            Welcome {
+                refusal: "the node at this address has no data, and waits to join".to_owned(),
+                ..Welcome::default()
+            }
+        };
         hello::answer(&mut stream, &welcome).await
     }
 }

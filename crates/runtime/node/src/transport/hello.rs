@@ -3,6 +3,7 @@
 use std::io;
 
 use catalog::PeerAddress;
+use cluster_version::{ClusterVersion, Supported};
 use control::{Objection, Process};
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -10,9 +11,6 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use super::bootstrap::Signed;
 use super::frame;
 use crate::NodeId;
-
-/// The version of the peer protocol. Peers with another version are refused.
-pub(crate) const PROTOCOL_VERSION: u32 = 1;
 
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
@@ -46,8 +44,11 @@ pub(crate) struct Hello {
     pub(crate) to: u64,
     #[prost(enumeration = "Purpose", tag = "4")]
     pub(crate) purpose: i32,
+    /// The range of cluster versions that the release of the caller supports.
     #[prost(uint32, tag = "5")]
-    pub(crate) version: u32,
+    pub(crate) oldest_version: u32,
+    #[prost(uint32, tag = "6")]
+    pub(crate) newest_version: u32,
     /// Asks the peer to answer each empty frame with one byte.
     #[prost(bool, tag = "7")]
     pub(crate) wants_answers: bool,
@@ -103,6 +104,12 @@ pub(crate) struct Welcome {
     /// Whether the certificate of the caller is the reason for the refusal.
     #[prost(bool, tag = "10")]
     pub(crate) refuses_certificate: bool,
+    /// For [`Purpose::Describe`]: the cluster version that each member must support.
+    #[prost(uint32, tag = "11")]
+    pub(crate) cluster_version: u32,
+    /// Whether the release of the caller is the reason for the refusal.
+    #[prost(bool, tag = "12")]
+    pub(crate) refuses_release: bool,
 }
 
 /// An entry of the member list for a new member.
@@ -128,6 +135,8 @@ pub(crate) enum HelloError {
     Io(#[from] io::Error),
     #[error("refused by the peer: {0}")]
     Refused(String),
+    #[error("{reason}")]
+    Version { reason: String, cluster_id: u64 },
     #[error("this member was removed from the cluster")]
     Removed,
     #[error("{}: see `quorate status`", why.describe(&format!("{:x}", member.0)))]
@@ -163,7 +172,12 @@ impl Welcome {
         } else if self.refusal.is_empty() {
             Ok(())
         } else {
-            Err(HelloError::Refused(self.refusal.chars().take(REFUSAL_CHARS_MAX).collect()))
+            let reason = self.refusal.chars().take(REFUSAL_CHARS_MAX).collect();
+            Err(if self.refuses_release {
+                HelloError::Version { reason, cluster_id: self.cluster_id }
+            } else {
+                HelloError::Refused(reason)
+            })
         }
     }
 }
@@ -193,10 +207,24 @@ pub(crate) async fn answer(
     stream.flush().await
 }
 
+impl Hello {
+    /// The refusal for a caller whose release lacks the cluster version `needed`. The caller shows this text.
+    pub(crate) fn refusal_of_release(&self, needed: ClusterVersion) -> Option<String> {
+        let [oldest, newest] = [self.oldest_version, self.newest_version].map(ClusterVersion::new);
+        let checked = Supported { oldest, newest }.check(needed, cluster_version::release());
+        checked.err().map(|error| format!("the cluster {error}"))
+    }
+
+    /// Refuses a purpose of a later release, which would otherwise count as [`Purpose::Messages`].
+    fn has_known_purpose(&self) -> bool {
+        Purpose::try_from(self.purpose).is_ok()
+    }
+}
+
 /// The reason for refusing a hello, or `None` if it is accepted.
 pub(crate) fn refusal(hello: &Hello, cluster_id: u64, node: NodeId) -> Option<String> {
-    if hello.version != PROTOCOL_VERSION {
-        return Some(format!("peer protocol version {} is not {PROTOCOL_VERSION}", hello.version));
+    if !hello.has_known_purpose() {
+        return Some(format!("this release does not know connections of kind {}", hello.purpose));
     }
     if matches!(hello.purpose(), Purpose::Describe | Purpose::Join | Purpose::Bootstrap) {
         return None;

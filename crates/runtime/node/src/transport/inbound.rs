@@ -136,8 +136,18 @@ impl PeerListener {
             }
         } else if hello.purpose() == Purpose::Identify {
             welcome.addresses = verifier.identities().list().into_values().collect();
+        } else if let Some(refusal) = self.other_release(&hello) {
+            tracing::warn!(
+                peer = format_args!("{:x}", from.0),
+                refusal,
+                "refused the release of a peer"
+            );
+            welcome.refusal = refusal;
+            welcome.refuses_release = true;
         } else if hello.purpose() == Purpose::Describe {
             welcome.members = self.describe().await;
+            // Read the version after the list, so that it is not older than the catalog which lists the caller.
+            welcome.cluster_version = self.inbound.needed_version().get();
         } else if hello.purpose() == Purpose::Join {
             self.join(hello, &mut welcome).await;
         } else if hello.purpose() == Purpose::Bootstrap {
@@ -163,6 +173,12 @@ impl PeerListener {
         }
         timeout(HELLO_TIMEOUT, hello::answer(&mut stream, &welcome)).await??;
         Ok(None)
+    }
+
+    /// The refusal for a caller whose release cannot run in this cluster. A removed member learns of its removal instead.
+    fn other_release(&self, hello: &Hello) -> Option<String> {
+        let refusal = hello.refusal_of_release(self.inbound.needed_version())?;
+        (!self.inbound.was_removed(NodeId(hello.from.member))).then_some(refusal)
     }
 
     /// Connects a peer with the node that it cannot reach itself, until one of them closes its connection.

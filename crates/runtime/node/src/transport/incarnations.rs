@@ -8,41 +8,41 @@
 //! stores the first one that it sees of each member, and refuses all others.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
-use std::{fs, io, str};
+use std::{io, str};
+
+use storage::{DataDirError, SideFiles};
+use vfs::{Disk, RealDisk};
 
 use crate::NodeId;
-
-/// The file in the data directory. Each line has the id of a member and its incarnation, in hexadecimal.
-pub(crate) const FILE: &str = "incarnations";
+use crate::side_files::INCARNATIONS;
 
 /// The incarnations of this node, and of each member that it has met.
 #[derive(Debug)]
-pub(crate) struct Incarnations {
-    path: PathBuf,
+pub(crate) struct Incarnations<D = RealDisk> {
+    files: SideFiles<D>,
     own: u64,
     known: Mutex<BTreeMap<NodeId, u64>>,
 }
 
-impl Incarnations {
+impl<D: Disk> Incarnations<D> {
     /// Reads the file. If it has no line for `node`, the incarnation of this directory becomes `random`.
-    pub(crate) fn open(data_dir: &Path, node: NodeId, random: u64) -> io::Result<Self> {
-        let path = data_dir.join(FILE);
-        let mut known = match fs::read(&path) {
-            Ok(bytes) => parse(&bytes).ok_or_else(|| {
-                let advice = "remove this member from the cluster, and add a new one";
-                io::Error::other(format!("{} is corrupt: {advice}", path.display()))
-            })?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
-            Err(error) => return Err(error),
+    pub(crate) fn open(files: SideFiles<D>, node: NodeId, random: u64) -> io::Result<Self> {
+        let corrupt = || {
+            let advice = "remove this member from the cluster, and add a new one";
+            io::Error::other(format!("{} is corrupt: {advice}", files.path(INCARNATIONS).display()))
+        };
+        let mut known = match files.read(INCARNATIONS) {
+            Ok(content) => parse(&content.unwrap_or_default()).ok_or_else(corrupt)?,
+            Err(DataDirError::Corrupted { .. }) => return Err(corrupt()),
+            Err(error) => return Err(io::Error::other(error)),
         };
         let is_new = !known.contains_key(&node);
         let own = *known.entry(node).or_insert(random);
         if is_new {
-            save(&path, &known)?;
+            save(&files, &known).map_err(io::Error::other)?;
         }
-        Ok(Self { path, own, known: Mutex::new(known) })
+        Ok(Self { files, own, known: Mutex::new(known) })
     }
 
     pub(crate) fn own(&self) -> u64 {
@@ -61,8 +61,8 @@ impl Incarnations {
         }
         known.insert(peer, incarnation);
         // A node with a full disk still needs its peers. The next call that succeeds stores this line, too.
-        if let Err(error) = save(&self.path, &known) {
-            tracing::warn!(%error, path = %self.path.display(), "cannot store the incarnation of a peer");
+        if let Err(error) = save(&self.files, &known) {
+            tracing::warn!(%error, "cannot store the incarnation of a peer");
         }
         true
     }
@@ -78,10 +78,10 @@ fn parse(bytes: &[u8]) -> Option<BTreeMap<NodeId, u64>> {
 }
 
 /// Replaces the file atomically.
-fn save(path: &Path, known: &BTreeMap<NodeId, u64>) -> io::Result<()> {
+fn save(files: &SideFiles<impl Disk>, known: &BTreeMap<NodeId, u64>) -> Result<(), DataDirError> {
     let lines =
         known.iter().map(|(member, incarnation)| format!("{:016x} {incarnation:016x}\n", member.0));
-    vfs::replace_file(&vfs::RealDisk, path, lines.collect::<String>().as_bytes())
+    files.write(INCARNATIONS, lines.collect::<String>().as_bytes())
 }
 
 #[cfg(test)]
@@ -89,12 +89,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_incarnation_of_a_member_survives_a_restart() {
-        let directory = tempfile::tempdir().unwrap();
-        let first = Incarnations::open(directory.path(), NodeId(1), 11).unwrap();
+    fn the_first_incarnation_of_a_member_survives_a_crash() {
+        let disk = vfs::SimDisk::new(1);
+        disk.create_dir_all("/data".as_ref()).unwrap();
+        let files = SideFiles::new(disk.clone(), "/data".as_ref());
+        let first = Incarnations::open(files.clone(), NodeId(1), 11).unwrap();
         assert!(first.admit(NodeId(2), 22));
 
-        let second = Incarnations::open(directory.path(), NodeId(1), 12).unwrap();
+        disk.crash();
+        let second = Incarnations::open(files.clone(), NodeId(1), 12).unwrap();
         assert_eq!(second.own(), 11);
         assert_eq!([23, 22].map(|one| second.admit(NodeId(2), one)), [false, true]);
     }

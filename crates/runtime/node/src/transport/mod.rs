@@ -39,6 +39,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use catalog::PeerAddress;
+use cluster_version::ClusterVersion;
 use control::Objection;
 use control::bootstrap::MemberState;
 use net::tls::{Acceptor, Connector, TlsError};
@@ -48,9 +49,8 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-pub(crate) use self::incarnations::FILE as INCARNATIONS_FILE;
 pub(crate) use self::member::Member;
-pub(crate) use self::verifier::{ROLLED_BACK_FILE, Verifier};
+pub(crate) use self::verifier::Verifier;
 use crate::metrics::Sent;
 use crate::{NodeId, StartError};
 
@@ -102,6 +102,9 @@ pub(crate) trait Inbound: Send + Sync + 'static {
     /// The member list, for a new member. Returns `None` until this member has applied all entries that it knew to be
     /// committed when it started.
     fn describe(&self) -> Option<Vec<hello::DescribedMember>>;
+
+    /// The cluster version that the release of each peer must support.
+    fn needed_version(&self) -> ClusterVersion;
 
     /// Whether `node` was removed from the cluster.
     fn was_removed(&self, node: NodeId) -> bool;
@@ -171,7 +174,8 @@ impl Links {
     fn hello(&self, purpose: hello::Purpose) -> hello::Hello {
         hello::Hello {
             purpose: purpose.into(),
-            version: hello::PROTOCOL_VERSION,
+            oldest_version: cluster_version::supported().oldest.get(),
+            newest_version: cluster_version::supported().newest.get(),
             peer_urls: self.own_urls.clone(),
             ..hello::Hello::default()
         }
@@ -310,10 +314,19 @@ impl Transport {
 pub(crate) async fn describe(
     links: &Links,
     urls: &[Url],
-) -> Result<(u64, Vec<hello::DescribedMember>), hello::HelloError> {
+) -> Result<Description, hello::HelloError> {
     let hello = links.hello(hello::Purpose::Describe);
     let (_, welcome) = outbound::dial_for_welcome(links, urls, &hello).await?;
-    Ok((welcome.cluster_id, welcome.members))
+    let hello::Welcome { cluster_id, members, cluster_version, .. } = welcome;
+    Ok(Description { cluster_id, members, version: ClusterVersion::new(cluster_version) })
+}
+
+/// What a member tells a new one.
+pub(crate) struct Description {
+    pub(crate) cluster_id: u64,
+    pub(crate) members: Vec<hello::DescribedMember>,
+    /// The version for the data directory of the new member.
+    pub(crate) version: ClusterVersion,
 }
 
 /// Asks the first member that responds to add this node. Returns whether it has done so.

@@ -1,27 +1,23 @@
 //! Shares the [`Identities`] among all connections, and stores the verdict that this node's own disk was rolled back.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::io;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::{fs, io};
 
 use control::{Identities, Objection, Process};
 use net::Url;
 use tokio::sync::watch;
-use vfs::{Disk as _, RealDisk};
 
 use super::incarnations::Incarnations;
 use crate::NodeId;
-
-/// An empty file in the data directory. The peers that have noticed the rollback may forget it, so this node remembers.
-pub(crate) const ROLLED_BACK_FILE: &str = "rolled-back";
+use crate::side_files::{ROLLED_BACK, SideFiles};
 
 /// What a running member knows about itself and its peers.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     pub(super) own: Process,
-    data_dir: PathBuf,
+    files: SideFiles,
     /// How far the log is durable. It covers each frame that is queued.
     pub(super) synced: Arc<AtomicU64>,
     incarnations: Arc<Incarnations>,
@@ -37,16 +33,16 @@ pub(crate) struct Verifier {
 impl Verifier {
     /// `random` becomes the id of this process, and the incarnation of a new directory. The log ends at `synced`.
     pub(crate) fn open(
-        data_dir: &Path,
+        files: SideFiles,
         node: NodeId,
         random: u64,
         synced: u64,
     ) -> io::Result<Self> {
-        let incarnations = Arc::new(Incarnations::open(data_dir, node, random)?);
+        let incarnations = Arc::new(Incarnations::open(files.clone(), node, random)?);
         let incarnation = incarnations.own();
         Ok(Self {
             own: Process { member: node.0, id: random, synced_at_start: synced, incarnation },
-            data_dir: data_dir.to_owned(),
+            files,
             synced: Arc::new(synced.into()),
             incarnations,
             identities: Mutex::default(),
@@ -124,9 +120,8 @@ impl Verifier {
 
     /// Stores that a peer has found this node's disk rolled back, and ends all connections. Blocks for a sync.
     pub(super) fn set_rolled_back(&self) {
-        let path = self.data_dir.join(ROLLED_BACK_FILE);
-        if let Err(error) = fs::write(&path, "").and_then(|()| RealDisk.sync_dir(&self.data_dir)) {
-            tracing::error!(%error, path = %path.display(), "cannot store that this disk was rolled back");
+        if let Err(error) = self.files.mark(ROLLED_BACK) {
+            tracing::error!(%error, "cannot store that this disk was rolled back");
         }
         self.revocations.send_replace(true);
     }

@@ -303,7 +303,7 @@ fn a_member_that_has_lost_its_data_is_refused() {
                 node: node.handle().member_id(),
                 name: format!("n{n}"),
                 client_urls: vec![format!("http://c{n}:1")],
-                feature_level: catalog::FEATURE_LEVEL,
+                versions: None,
                 locality: Vec::new(),
             };
             nodes[first].handle().execute(publish.into()).await.unwrap();

@@ -266,16 +266,12 @@ fn a_node_without_a_replica_serves_the_users_of_a_keyspace() {
             "node drain m1",
             "cluster recover",
             "upgrade finalize --yes",
+            "upgrade cancel",
             "range list",
         ] {
             refused(run(&home, line), "user name is empty")?;
         }
-        for path in [
-            method::peer::REPLICAS,
-            method::peer::REPORT,
-            method::peer::RECOVER,
-            method::peer::FINALIZE,
-        ] {
+        for path in [method::peer::REPLICAS, method::peer::REPORT, method::peer::RECOVER] {
             let outcome = Client::new(&other)?.call::<_, ()>(path, &()).await;
             ensure!(outcome.is_err(), "a client can call {path}");
         }

@@ -74,6 +74,7 @@ impl<'a> Round<'a> {
         let moved = SharedState {
             incarnations: incarnations(0),
             endpoints: migration.target.endpoints.clone(),
+            tls: None,
             user: ROOT,
             record: Arc::new(Record::default()),
             keys: Keys::new(8),

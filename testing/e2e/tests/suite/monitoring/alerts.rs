@@ -372,6 +372,18 @@ fn cause_problems_of_settings(first: &str, alerts: &ProblemAlerts) -> Result<()>
     Ok(())
 }
 
+fn mix_releases(node: &mut e2e::server::Server, alerts: &ProblemAlerts) -> Result<()> {
+    let present = node.settings.program.clone();
+    let next = crate::upgrades::as_next_release(present.clone());
+    for (program, kinds) in [(next, &["upgrade"][..]), (present, &[])] {
+        node.terminate()?;
+        node.settings.program = program;
+        node.restart()?;
+        alerts.fire(kinds)?;
+    }
+    Ok(())
+}
+
 fn cause_problems_of_nodes() -> Result<()> {
     let (disk, mut slow) = (SmallDisk::mount(2048)?, None);
     let mut cluster = Cluster::spawn_with(&quorate()?, 3, |node| {
@@ -398,6 +410,7 @@ fn cause_problems_of_nodes() -> Result<()> {
     ensure!(all.is_empty(), "a healthy cluster: {all:?}");
 
     cause_problems_of_settings(&first, &alerts)?;
+    mix_releases(&mut cluster.servers[1], &alerts)?;
 
     let cut = Cut::link(&nodes[0], &nodes[1]);
     alerts.fire(&["broken_link"])?;

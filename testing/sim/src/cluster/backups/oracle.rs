@@ -148,7 +148,7 @@ impl Oracle {
             for LoggedRow { key, value } in batch.rows {
                 if ROW_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
                     set(&mut rows, key, value);
-                } else if key == "kept/protection" {
+                } else if key == "protected/revision" {
                     let row =
                         ProtectedRevision::decode(value.unwrap_or_default()).map_err(unreadable)?;
                     self.gaps += usize::from(row.has_gap);

@@ -182,7 +182,7 @@ impl Cluster {
             }
             current.keys.extend(Contents::of(&view)?.keys);
         }
-        if sequencer.meta_scan(b"kept/journal/").map_err(unreadable)?.next().is_some() {
+        if sequencer.meta_scan(b"protected/journal/").map_err(unreadable)?.next().is_some() {
             return keeps("the journal".to_owned());
         }
         let is_protected =

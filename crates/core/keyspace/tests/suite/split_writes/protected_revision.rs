@@ -132,7 +132,7 @@ fn journal(keyspace: &Keyspace, after: u64) -> Vec<RowChange> {
 }
 
 fn stored_records(keyspace: &Keyspace) -> usize {
-    sequencer(keyspace).meta_scan(b"kept/journal/").unwrap().count()
+    sequencer(keyspace).meta_scan(b"protected/journal/").unwrap().count()
 }
 
 fn grant_many(keyspace: &mut Keyspace, count: usize) {

@@ -1,11 +1,4 @@
 //! The first start of a node in a [`NodeSet`]: the files and connections for the decisions of [`control::bootstrap`].
-//!
-//! | file in the data directory | content |
-//! |---|---|
-//! | `new-id` | the id of a node that has never run as a member |
-//! | `initial-members` | the ids of the first members, which a member tells to joining nodes |
-//! | `joining` | the id of this member, while it [awaits its replicas](crate::Handle::awaits_replicas) |
-//! | `removed` | the id of this member, after the cluster has removed it. The next start moves its data to `removed-ID` |
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catalog::InitialMember;
+use cluster_version::ClusterVersion;
 use control::bootstrap::{Answer, Cluster, Decision, JoiningNode, awaits_replicas};
 use storage::{DataDir, DataDirError, Identity};
 use tokio::sync::watch;
@@ -23,15 +17,11 @@ use vfs::{Disk as _, RealDisk};
 
 use super::{Node, StartError, create, refuse_etcd, refuse_ownerless, refuse_unfinished};
 use crate::handle::NodeResources;
+use crate::side_files::{INITIAL_MEMBERS, JOINING, NEW_ID, OF_MEMBER, REMOVED, SideFiles};
 use crate::transport::bootstrap::{Question, QuestionError, ask, listen};
 use crate::transport::hello::DescribedMember;
-use crate::transport::{self, Links};
+use crate::transport::{self, Description, Links};
 use crate::{Config, InitialState, NodeSet};
-
-const JOINING_NODE: &str = "new-id";
-const INITIAL_MEMBERS: &str = "initial-members";
-const JOINING: &str = "joining";
-const REMOVED: &str = "removed";
 
 /// The pause between two checks whether a new node has its replicas.
 const REPLICAS_PAUSE: Duration = Duration::from_secs(1);
@@ -53,11 +43,12 @@ impl Node {
         refuse_unfinished(&data)?;
         refuse_etcd(&data)?;
         refuse_ownerless(config, &data)?;
+        let files = data.side_files();
         let (id, cluster) = loop {
-            let id = joining_node_id(data.path())?;
+            let id = joining_node_id(&files)?;
             match decide(config, set, id, &waits).await? {
                 Some(cluster) => break (id, cluster),
-                None => forget_joining_node(data.path())?,
+                None => files.remove(NEW_ID)?,
             }
         };
         let initial_members = initial_members(set, &cluster, id)?;
@@ -71,9 +62,10 @@ impl Node {
             cluster = format_args!("{:x}", cluster.id),
             "{what}"
         );
-        write_ids(data.path(), INITIAL_MEMBERS, &cluster.initial_members)?;
+        write_ids(&files, INITIAL_MEMBERS, &cluster.initial_members)?;
         if initial_members.is_none() {
-            write_ids(data.path(), JOINING, &[id])?;
+            data.adopt(ClusterVersion::new(cluster.version))?;
+            files.mark(JOINING)?;
         }
         create(
             config,
@@ -87,7 +79,7 @@ impl Node {
     #[must_use]
     pub fn joins(config: &Config) -> bool {
         match config.set {
-            Some(_) => config.data_dir.join(JOINING).exists(),
+            Some(_) => config.side_files().has(JOINING).unwrap_or(false),
             None => !config.join_urls.is_empty() || config.initial_state == InitialState::Existing,
         }
     }
@@ -97,7 +89,7 @@ impl Node {
     /// # Errors
     /// If the data directory cannot be written.
     pub fn mark_as_removed(&self) -> Result<(), StartError> {
-        Ok(write_ids(self.data.path(), REMOVED, &[self.handle.member_id()])?)
+        Ok(write_ids(&self.data.side_files(), REMOVED, &[self.handle.member_id()])?)
     }
 }
 
@@ -185,11 +177,11 @@ pub(super) fn ask_members(
     let mut found = None;
     for url in crate::transport::parse_urls(&set.urls()) {
         match runtime.block_on(transport::describe(links, &[url])) {
-            Ok((_, members)) if members.iter().any(|member| member.id == own) => {
+            Ok(Description { members, .. }) if members.iter().any(|member| member.id == own) => {
                 return Ok(members);
             }
             // These members will tell this node if it was removed.
-            Ok((_, members)) if !members.is_empty() => found = Some(members),
+            Ok(Description { members, .. }) if !members.is_empty() => found = Some(members),
             _ => {}
         }
     }
@@ -203,22 +195,20 @@ pub(super) fn ask_members(
 /// Maintains [`Handle::awaits_replicas`](crate::Handle::awaits_replicas).
 pub(super) fn await_replicas(
     config: &Config,
-    dir: &Path,
     shared: &Arc<NodeResources>,
     runtime: &tokio::runtime::Handle,
-) {
-    if config.set.is_none() || !dir.join(JOINING).exists() {
-        return;
+) -> Result<(), DataDirError> {
+    if config.set.is_none() || !shared.side_files.has(JOINING)? {
+        return Ok(());
     }
     shared.awaits_replicas.store(true, Ordering::Relaxed);
-    let dir = dir.to_owned();
     let shared = Arc::clone(shared);
     let has_ended = move || {
         if awaits_replicas(&shared.catalog.view(), shared.node.0).unwrap_or(true) {
             return false;
         }
         shared.awaits_replicas.store(false, Ordering::Relaxed);
-        let _or_the_next_start_checks_again = remove(&dir, JOINING);
+        let _or_the_next_start_checks_again = shared.side_files.remove(JOINING);
         true
     };
     runtime.spawn(async move {
@@ -226,6 +216,7 @@ pub(super) fn await_replicas(
             tokio::time::sleep(REPLICAS_PAUSE).await;
         }
     });
+    Ok(())
 }
 
 pub(super) fn random() -> io::Result<u64> {
@@ -235,44 +226,32 @@ pub(super) fn random() -> io::Result<u64> {
 }
 
 /// Returns the id of this joining node. The id is kept across restarts, because node 0 may have bootstrapped the cluster with it.
-fn joining_node_id(dir: &Path) -> Result<u64, StartError> {
-    if let [id @ (1..)] = read_ids(dir, JOINING_NODE)?[..] {
+fn joining_node_id(files: &SideFiles) -> Result<u64, StartError> {
+    if let [id @ (1..)] = read_ids(files, NEW_ID)?[..] {
         return Ok(id);
     }
     let id = random()?;
-    write_ids(dir, JOINING_NODE, &[id])?;
+    write_ids(files, NEW_ID, &[id])?;
     Ok(id)
 }
 
-/// Deletes the id that this node had while joining. A member calls this before it can vote, so that it does not reuse the id if it loses
-/// its other files.
-pub(super) fn forget_joining_node(dir: &Path) -> Result<(), DataDirError> {
-    remove(dir, JOINING_NODE)
-}
-
 /// See [`Cluster::initial_members`].
-pub(super) fn initial_member_ids(dir: &Path) -> Result<Vec<u64>, DataDirError> {
-    read_ids(dir, INITIAL_MEMBERS)
+pub(super) fn initial_member_ids(files: &SideFiles) -> Result<Vec<u64>, DataDirError> {
+    read_ids(files, INITIAL_MEMBERS)
 }
 
 /// Moves the data of a removed node aside. The data is kept, because a node that a recovery has removed may have the only copy of some
 /// writes. After a crash, the next start moves the rest.
 fn set_aside_if_removed(data: &DataDir<RealDisk>) -> Result<(), DataDirError> {
     let dir = data.path();
-    let [id] = read_ids(dir, REMOVED)?[..] else { return Ok(()) };
+    let files = data.side_files();
+    let [id] = read_ids(&files, REMOVED)?[..] else { return Ok(()) };
     if data.identity().is_some_and(|identity| identity.member_id != id) {
-        return remove(dir, REMOVED);
+        return files.remove(REMOVED);
     }
     let aside = dir.join(format!("{REMOVED}-{id:x}"));
     RealDisk.create_dir_all(&aside).map_err(at(&aside))?;
-    let of_node = [
-        transport::INCARNATIONS_FILE,
-        transport::ROLLED_BACK_FILE,
-        super::relocation::FILE,
-        crate::runtime::crash_file::FILE,
-        INITIAL_MEMBERS,
-        JOINING,
-    ];
+    let of_node = OF_MEMBER.into_iter().chain([INITIAL_MEMBERS, JOINING]);
     for name in storage::data_dir::CONTENT.into_iter().chain(of_node) {
         if dir.join(name).exists() {
             fs::rename(dir.join(name), aside.join(name)).map_err(at(&aside))?;
@@ -280,7 +259,7 @@ fn set_aside_if_removed(data: &DataDir<RealDisk>) -> Result<(), DataDirError> {
     }
     RealDisk.sync_dir(&aside).and_then(|()| RealDisk.sync_dir(dir)).map_err(at(dir))?;
     tracing::warn!(old_data = %aside.display(), "this node was removed from the cluster, and joins as a new member");
-    remove(dir, REMOVED)
+    files.remove(REMOVED)
 }
 
 fn at(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
@@ -288,26 +267,13 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
 }
 
 /// Reads one hexadecimal id from each line. A missing file has none.
-fn read_ids(dir: &Path, name: &str) -> Result<Vec<u64>, DataDirError> {
-    let path = dir.join(name);
-    let parse = |line| u64::from_str_radix(line, 16).map_err(io::Error::other).map_err(at(&path));
-    let text = match fs::read_to_string(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        text => text.map_err(at(&path))?,
-    };
-    text.lines().map(parse).collect()
+fn read_ids(files: &SideFiles, name: &str) -> Result<Vec<u64>, DataDirError> {
+    let content = files.read(name)?.unwrap_or_default();
+    let text = String::from_utf8_lossy(&content);
+    let ids: Result<_, _> = text.lines().map(|line| u64::from_str_radix(line, 16)).collect();
+    ids.map_err(|_| DataDirError::Corrupted { path: files.path(name), what: "a line has no id" })
 }
 
-/// Replaces the file atomically and durably.
-fn write_ids(dir: &Path, name: &str, ids: &[u64]) -> Result<(), DataDirError> {
-    let path = dir.join(name);
-    let text: String = ids.iter().map(|id| format!("{id:016x}\n")).collect();
-    vfs::replace_file(&RealDisk, &path, text.as_bytes()).map_err(at(&path))
-}
-
-fn remove(dir: &Path, name: &str) -> Result<(), DataDirError> {
-    match fs::remove_file(dir.join(name)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| RealDisk.sync_dir(dir)).map_err(at(dir)),
-    }
+fn write_ids(files: &SideFiles, name: &str, ids: &[u64]) -> Result<(), DataDirError> {
+    files.write(name, String::from_iter(ids.iter().map(|id| format!("{id:016x}\n"))).as_bytes())
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cluster_version::ClusterVersion;
 use net::Url;
 use storage::Identity;
 
@@ -10,7 +11,7 @@ use super::StartError;
 use crate::config::Config;
 use crate::retry::{self, Backoff};
 use crate::transport::hello::{DescribedMember, HelloError};
-use crate::transport::{self, Links};
+use crate::transport::{self, Description, Links};
 
 /// How long, and how often, a joining member tries to reach the cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,7 +57,11 @@ pub(super) async fn refuse_second_life(
     }
     let bootstraps = config.bootstraps_cluster();
     for url in others {
-        let Some((cluster_id, members)) = ask_member(links, &url).await else { continue };
+        let Some(Description { cluster_id, members, .. }) =
+            ask_member(links, &url, identity.cluster_id).await?
+        else {
+            continue;
+        };
         if cluster_id != identity.cluster_id {
             continue;
         }
@@ -73,17 +78,25 @@ pub(super) async fn refuse_second_life(
 }
 
 /// Requests the cluster id and the member list from the member at this URL, if it is running. A member that has
-/// just started may have to apply its log before it can answer.
-async fn ask_member(links: &Links, url: &Url) -> Option<(u64, Vec<DescribedMember>)> {
+/// just started may have to apply its log before it can answer. Fails only if a member of `own_cluster` refuses this release.
+async fn ask_member(
+    links: &Links,
+    url: &Url,
+    own_cluster: u64,
+) -> Result<Option<Description>, StartError> {
     enum NoList {
+        OtherRelease(String),
         Unreachable,
         Starting,
     }
     let ask = || async {
         let described = transport::describe(links, std::slice::from_ref(url));
         match tokio::time::timeout(SECOND_LIFE_TIMEOUT, described).await {
-            Ok(Ok((_, members))) if members.is_empty() => Err(NoList::Starting),
+            Ok(Ok(described)) if described.members.is_empty() => Err(NoList::Starting),
             Ok(Ok(described)) => Ok(described),
+            Ok(Err(HelloError::Version { reason, cluster_id })) if cluster_id == own_cluster => {
+                Err(NoList::OtherRelease(reason))
+            }
             Ok(Err(_)) | Err(_) => Err(NoList::Unreachable),
         }
     };
@@ -92,7 +105,10 @@ async fn ask_member(links: &Links, url: &Url) -> Option<(u64, Vec<DescribedMembe
     if answer.as_ref().is_err_and(is_starting) {
         tracing::warn!(%url, "this member has just started and cannot return the member list yet");
     }
-    answer.ok()
+    match answer {
+        Err(NoList::OtherRelease(reason)) => Err(StartError::Join(reason)),
+        answer => Ok(answer.ok()),
+    }
 }
 
 fn second_life(config: &Config, id: u64, what: &str, witness: &str) -> StartError {
@@ -106,10 +122,7 @@ fn second_life(config: &Config, id: u64, what: &str, witness: &str) -> StartErro
 }
 
 /// Requests the cluster id and the member list from any member of the cluster.
-pub(super) async fn ask_members(
-    config: &Config,
-    links: &Links,
-) -> Result<(u64, Vec<DescribedMember>), StartError> {
+pub(super) async fn ask_members(config: &Config, links: &Links) -> Result<Description, StartError> {
     let others = others(config);
     if others.is_empty() {
         return Err(StartError::Join(
@@ -119,10 +132,16 @@ pub(super) async fn ask_members(
     }
     let describe = || transport::describe(links, &others);
     let described = retry::within(JOIN_BACKOFF, JOIN_TIMEOUT, describe, |error| {
+        if matches!(error, HelloError::Version { .. }) {
+            return false;
+        }
         tracing::warn!(%error, "waiting for a response of the cluster");
         true
     });
     described.await.map_err(|error| {
+        if let HelloError::Version { reason, .. } = error {
+            return StartError::Join(reason);
+        }
         StartError::Join(format!(
             "none of {} responds ({error}): check that --join or --initial-cluster has peer URLs, not \
              client URLs, and that a member of the cluster is running",
@@ -133,7 +152,7 @@ pub(super) async fn ask_members(
 
 /// Fails if a member already has this node's name, because commands find nodes by their names.
 async fn refuse_used_name(config: &Config, links: &Links) -> Result<(), StartError> {
-    let (_, members) = ask_members(config, links).await?;
+    let members = ask_members(config, links).await?.members;
     let is_other = |member: &&DescribedMember| member.peer_urls != config.advertise_peer_urls;
     if members.iter().filter(is_other).any(|member| member.name == config.name) {
         return Err(StartError::Join(format!(
@@ -161,7 +180,10 @@ async fn present_token(config: &Config, links: &Links) -> Result<(), StartError>
         if is_added { Ok(()) } else { Err(NotAdded::Busy) }
     };
     let should_retry = |problem: &NotAdded| {
-        if matches!(problem, NotAdded::Handshake(HelloError::Refused(_))) {
+        if matches!(
+            problem,
+            NotAdded::Handshake(HelloError::Refused(_) | HelloError::Version { .. })
+        ) {
             return false;
         }
         tracing::warn!(%problem, "waiting for the cluster to add this node");
@@ -169,7 +191,7 @@ async fn present_token(config: &Config, links: &Links) -> Result<(), StartError>
     };
     let added = retry::within(JOIN_BACKOFF, JOIN_TIMEOUT, ask, should_retry).await;
     added.map_err(|problem| match problem {
-        NotAdded::Handshake(HelloError::Refused(reason)) => StartError::Join(reason),
+        NotAdded::Handshake(HelloError::Refused(reason) | HelloError::Version { reason, .. }) => StartError::Join(reason),
         problem => StartError::Join(format!(
             "{}: {problem}: check that --join has the peer URL of a member, and that the cluster has a quorum",
             config.join_urls.join(", ")
@@ -187,11 +209,14 @@ enum NoIdentity {
     Final(StartError),
 }
 
-/// Finds the identity of this member in an existing cluster.
+/// Finds the identity of this member in an existing cluster, and the version of that cluster.
 ///
 /// The member that answers may not have applied the addition of this one yet, although another member has acknowledged
 /// it. So this function retries for a while.
-pub(super) async fn join(config: &Config, links: &Links) -> Result<Identity, StartError> {
+pub(super) async fn join(
+    config: &Config,
+    links: &Links,
+) -> Result<(Identity, ClusterVersion), StartError> {
     if !config.join_urls.is_empty() {
         refuse_used_name(config, links).await?;
         present_token(config, links).await?;
@@ -213,8 +238,12 @@ pub(super) async fn join(config: &Config, links: &Links) -> Result<Identity, Sta
 }
 
 /// Requests the member list once, and looks for this member's peer URLs in it.
-async fn identify(config: &Config, links: &Links) -> Result<Identity, NoIdentity> {
-    let (cluster_id, members) = ask_members(config, links).await.map_err(NoIdentity::Final)?;
+async fn identify(
+    config: &Config,
+    links: &Links,
+) -> Result<(Identity, ClusterVersion), NoIdentity> {
+    let Description { cluster_id, members, version } =
+        ask_members(config, links).await.map_err(NoIdentity::Final)?;
     let own: BTreeSet<&String> = config.advertise_peer_urls.iter().collect();
     let me = members.iter().find(|m| m.peer_urls.iter().collect::<BTreeSet<_>>() == own);
     let me = me.ok_or(NoIdentity::Unknown)?;
@@ -230,7 +259,7 @@ async fn identify(config: &Config, links: &Links) -> Result<Identity, NoIdentity
     }
     let identity = Identity { cluster_id, member_id: me.id };
     refuse_second_life(config, links, identity).await.map_err(NoIdentity::SecondLife)?;
-    Ok(identity)
+    Ok((identity, version))
 }
 
 /// Waits for a request to the cluster. A starting node has no runtime yet.

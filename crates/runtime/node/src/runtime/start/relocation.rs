@@ -4,20 +4,15 @@
 //! file instead.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::{fs, io};
 
 use catalog::{Catalog as _, NodeRecord, Relocation, SYSTEM_RANGE};
 use node_core::boot;
-use prost::Message as _;
 use storage::{DataDir, Identity};
 use vfs::RealDisk;
 
 use super::{StartError, engine_options, open_log, refuse_unfinished, unreadable};
 use crate::runtime::{force, ranges};
 use crate::{Config, state_engine};
-
-/// The encoded relocation, and then its CRC-32C.
-pub(crate) const FILE: &str = "relocation";
 
 /// What a node knows after [`relocate`].
 #[derive(Clone, Debug)]
@@ -98,7 +93,7 @@ pub fn relocate(
     {
         return Err(StartError::Config(format!("the peer URL {url} would be listed twice")));
     }
-    write(&data, &relocation)?;
+    boot::write_relocation(&data.side_files(), &relocation)?;
     if let Some(cluster_id) = relocation.copy {
         identity.cluster_id = cluster_id;
         data.change_owner(identity)?;
@@ -175,23 +170,10 @@ pub(super) fn at_start(
 }
 
 fn read(data: &DataDir<RealDisk>) -> Result<Relocation, StartError> {
-    let path = data.path().join(FILE);
-    let bytes = match fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Relocation::default()),
-        bytes => bytes?,
-    };
-    let intact =
-        bytes.split_last_chunk().filter(|(body, sum)| crc32c::crc32c(body).to_le_bytes() == **sum);
-    intact.and_then(|(body, _)| Relocation::decode(body).ok()).ok_or_else(|| {
-        StartError::Corrupt(format!(
-            "{} cannot be read: delete it, and retry `quorate node relocate`",
-            path.display()
-        ))
+    boot::read_relocation(&data.side_files()).map_err(|error| match error {
+        storage::DataDirError::Corrupted { .. } => {
+            StartError::Corrupt(format!("{error}. Delete it, and retry `quorate node relocate`"))
+        }
+        error => error.into(),
     })
-}
-
-fn write(data: &DataDir<RealDisk>, relocation: &Relocation) -> io::Result<()> {
-    let mut bytes = relocation.encode_to_vec();
-    bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-    vfs::replace_file(&RealDisk, &data.path().join(FILE), &bytes)
 }

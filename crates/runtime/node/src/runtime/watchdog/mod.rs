@@ -260,8 +260,8 @@ mod tests {
 
     /// Runs `life` as a process. Returns the owners that the next one would report.
     fn reported_after(life: impl FnOnce(&Watchdog) + Send) -> Vec<Owner> {
-        let directory = tempfile::tempdir().unwrap();
-        let open = || Arc::new(CrashFile::open(directory.path()).unwrap());
+        let disk = vfs::SimDisk::new(1);
+        let open = || Arc::new(CrashFile::on(disk.clone()));
         let watchdog = Watchdog::new(open(), 1000);
         drop(watchdog.crash_file.watch(|| life(&watchdog)));
         // This process dies before it can report.
@@ -295,8 +295,8 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn the_processor_time_of_a_long_step_is_measured() {
-        let directory = tempfile::tempdir().unwrap();
-        let watchdog = Watchdog::new(CrashFile::open(directory.path()).unwrap().into(), 1000);
+        let disk = vfs::SimDisk::new(1);
+        let watchdog = Watchdog::new(CrashFile::on(disk.clone()).into(), 1000);
         let label = [("thread", watchdog.watch(ThreadRole::Core).name.clone())];
         let is_measured = |_| {
             watchdog.sample(0, 0);

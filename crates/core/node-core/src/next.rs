@@ -1,27 +1,33 @@
-//! Translates frames into those of a future version, for the simulator.
+//! The frames of the [next release](next), which only tests have.
 //!
-//! During an upgrade, a cluster has members of two versions. The protocol between members supports this: field numbers
-//! are never reused, new fields are optional, and a member ignores each message that it does not support. This module makes
-//! that testable. It returns what a member of a future version might send.
-//!
-//! # Caveats
-//!
-//! - Entries, memberships, write batches and the stream of a snapshot are the same in all versions. A member refuses an
-//!   entry that it does not support, which the tests of this module and of `keyspace` check.
-//! - Forwarded requests are of types that all versions support.
+//! Before its version is active, it sends what the present release may skip: additional fields and messages. Afterwards each frame
+//! names that version, and has a seal.
 
 use bytes::Bytes;
+use cluster_version::{ClusterVersion, next};
 use prost::Message as _;
 
 use crate::wire::pb;
 
-/// Returns the frame as a member of a future version might send it: with additional fields, and with one additional
-/// message of an unknown type between replicas and one between stores.
-///
-/// # Panics
-/// Panics if the bytes are not a frame.
-#[must_use]
-pub fn later(frame: Bytes) -> Bytes {
+const VERSION_TAG: u8 = 10;
+
+/// Returns an encoded frame as the running release sends it.
+pub(crate) fn frame(active: ClusterVersion, encoded: Vec<u8>) -> Vec<u8> {
+    if active >= next::VERSION {
+        next::seal(&encoded, VERSION_TAG)
+    } else if next::is_running() {
+        later(encoded.into()).into()
+    } else {
+        encoded
+    }
+}
+
+pub(crate) fn needs_seal(frame: &pb::Frame) -> bool {
+    ClusterVersion::new(frame.version) >= next::VERSION
+}
+
+/// Returns the frame with additional fields, and with one message of an unknown type between replicas and one between stores.
+pub(crate) fn later(frame: Bytes) -> Bytes {
     let mut head = pb::Frame::decode(frame).expect("a frame of this version");
     let unknown = Unknown { says: "of a later version".to_owned() }.encode_to_vec();
     // Without its unknown fields, such a message has no sender and no recipient. It must not be processed.

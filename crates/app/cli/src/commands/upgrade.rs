@@ -1,0 +1,190 @@
+//! `quorate upgrade`: shows and finalizes an upgrade.
+
+use std::fmt::Write as _;
+
+use proto::quorate::v1 as pb;
+
+use super::confirm::Confirmation;
+use super::time::format_time;
+use super::{Cluster, waiting};
+use crate::exit::{Exit, Result};
+use crate::print::json::{self, Object};
+use crate::print::{print_outcome, text};
+
+/// Show and finalize an upgrade to another release
+#[derive(Debug, Clone, clap::Subcommand)]
+#[command(after_help = "\
+Restart the nodes with the new release, one at a time. They keep writing the formats of the active cluster
+version, so each of them can return to the previous release. Finalizing ends that, and allows the new features.
+
+Examples:
+  quorate upgrade status      which release does each node run?
+  quorate upgrade finalize    when all nodes run the new one, and you want to keep it")]
+pub(crate) enum UpgradeCommand {
+    /// Show the cluster version, and the release of each node
+    Status,
+    /// Activate the newest cluster version that all nodes support. No node can return to the previous release then
+    #[command(after_help = "\
+All nodes must be up. Finalize standby clusters before their source. If this command is interrupted, the
+finalization continues.")]
+    Finalize(Confirmation),
+    /// Cancel a finalization that a node has not confirmed yet, so that the nodes can return to the previous release
+    Cancel,
+}
+
+impl UpgradeCommand {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// If the request fails. A finalization fails if a node is down, or runs the previous release.
+    pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
+        let (text, object) = match self {
+            Self::Status => status(&cluster.client.upgrade_status().await?),
+            Self::Finalize(confirmation) => {
+                let pb::UpgradeStatusResponse { stage, next_version, .. } =
+                    cluster.client.upgrade_status().await?;
+                if stage == "unfinalized" {
+                    confirmation.ask(&format!(
+                        "With cluster version {next_version}, no node can return to the previous release. Standby clusters must have it first"
+                    ))?;
+                }
+                finalized(
+                    waiting("finalizing", cluster.client.upgrade_finalize(next_version)).await?,
+                )
+            }
+            Self::Cancel => {
+                cancelled(waiting("cancelling", cluster.client.upgrade_cancel()).await?)
+            }
+        };
+        print_outcome(text, object, cluster.style)
+    }
+}
+
+/// Checks that this binary could run as a node of the cluster.
+///
+/// # Errors
+/// If it lacks the active cluster version, or one that is being finalized.
+pub(super) async fn require_own_release(client: &client::Client) -> Result<()> {
+    let status = client.upgrade_status().await?;
+    let is_finalizing = ["confirming", "storing"].contains(&status.stage.as_str());
+    let needed = if is_finalizing { status.next_version } else { status.active_version };
+    let example = status.nodes.iter().find(|node| node.newest_version >= needed);
+    let release = example.map_or("", |node| node.release.as_str());
+    cluster_version::supported()
+        .check(cluster_version::ClusterVersion::new(needed), release)
+        .map_err(|error| Exit::failed(format!("the cluster {error}. Nothing has changed")))
+}
+
+fn row(node: &pb::NodeVersions) -> Vec<String> {
+    let pb::NodeVersions { name, release, oldest_version, newest_version, needed_version, .. } =
+        node;
+    let state = if node.is_up { "up" } else { "down" }.to_owned();
+    if release.is_empty() {
+        return vec![name.clone(), "never started".to_owned(), "-".into(), "-".into(), "-".into()];
+    }
+    let supports = if oldest_version == newest_version {
+        newest_version.to_string()
+    } else {
+        format!("{oldest_version} to {newest_version}")
+    };
+    vec![name.clone(), state, release.clone(), supports, needed_version.to_string()]
+}
+
+/// The last moment that backups have in the previous format, or 0.
+fn previous_until_ms(finalized_ms: u64) -> u64 {
+    finalized_ms.saturating_sub(1)
+}
+
+fn list(changes: &[String]) -> String {
+    changes.iter().map(|change| format!("  - {change}\n")).collect()
+}
+
+fn status(status: &pb::UpgradeStatusResponse) -> (String, Object) {
+    let mut text = format!("Cluster version: {}\n\n", status.active_version);
+    let headings = ["NODE", "STATE", "RELEASE", "SUPPORTS", "DATA NEEDS"];
+    text += &text::columns(&headings, status.nodes.iter().map(row).collect());
+    if status.remedy.is_empty() {
+        text += "\nNo upgrade is in progress.\n";
+    } else {
+        let _ = writeln!(text, "\nUpgrade: {}.\nNext: {}.", status.text, status.remedy);
+    }
+    if status.finalized_ms > 0 {
+        let _ = writeln!(
+            text,
+            "A release without cluster version {} can restore backups with --at {} or earlier.",
+            status.active_version,
+            format_time(previous_until_ms(status.finalized_ms))
+        );
+    }
+    if !status.changes.is_empty() {
+        let _ = write!(text, "\nVersion {} adds:\n{}", status.next_version, list(&status.changes));
+    }
+    if let Some(pb::Outdated { node, age_s }) = &status.outdated {
+        let _ = writeln!(text, "\nThe catalog has no quorum. {node} has known this {age_s} s ago.");
+    }
+    let node = |node: &pb::NodeVersions| {
+        Object::default()
+            .with("id", json::id(node.id))
+            .with("name", node.name.as_str())
+            .with("is_up", node.is_up)
+            .with("release", node.release.as_str())
+            .with("oldest_version", u64::from(node.oldest_version))
+            .with("newest_version", u64::from(node.newest_version))
+            .with("needed_version", u64::from(node.needed_version))
+    };
+    let object = Object::default()
+        .with("active_version", u64::from(status.active_version))
+        .with("next_version", u64::from(status.next_version))
+        .with("stage", status.stage.as_str())
+        .with("text", status.text.as_str())
+        .with("remedy", status.remedy.as_str())
+        .with("changes", json::list(status.changes.clone()))
+        .with("finalized_ms", status.finalized_ms)
+        .with("previous_release_restores_until_ms", previous_until_ms(status.finalized_ms))
+        .with("is_outdated", status.outdated.is_some())
+        .with("nodes", json::list(status.nodes.iter().map(node)));
+    (text, object)
+}
+
+fn finalized(response: pb::UpgradeFinalizeResponse) -> (String, Object) {
+    let pb::UpgradeFinalizeResponse { previous_version, active_version, changes, finalized_ms } =
+        response;
+    let text = if previous_version == active_version {
+        format!(
+            "Nothing has changed: cluster version {active_version} is the newest that the nodes support.\n"
+        )
+    } else {
+        format!(
+            "The cluster version has changed from {previous_version} to {active_version}. This adds:\n{}The previous release now refuses \
+             the data directories. It can still restore backups with --at {} or earlier.\n",
+            list(&changes),
+            format_time(previous_until_ms(finalized_ms))
+        )
+    };
+    let object = Object::default()
+        .with("previous_version", u64::from(previous_version))
+        .with("active_version", u64::from(active_version))
+        .with("changes", json::list(changes))
+        .with("finalized_ms", finalized_ms)
+        .with("previous_release_restores_until_ms", previous_until_ms(finalized_ms));
+    (text, object)
+}
+
+fn cancelled(response: pb::UpgradeCancelResponse) -> (String, Object) {
+    let pb::UpgradeCancelResponse { cancelled_version, down_nodes } = response;
+    let mut text = match cancelled_version {
+        0 => "Nothing has changed: no finalization is running.\n".to_owned(),
+        version => format!("The finalization of cluster version {version} is cancelled.\n"),
+    };
+    if !down_nodes.is_empty() {
+        let _ = writeln!(
+            text,
+            "These nodes are down, and may have to run the later release once before they can return: {}",
+            down_nodes.join(", ")
+        );
+    }
+    let object = Object::default()
+        .with("cancelled_version", u64::from(cancelled_version))
+        .with("down_nodes", json::list(down_nodes));
+    (text, object)
+}
