@@ -177,6 +177,8 @@ fn write_first_sequencer(
     recoveries: u64,
     write: WriteRow<'_>,
 ) -> Result<(), EngineError> {
+    let layout = Layout::new(vec![right_hand.clone()]).map_err(corrupted)?.with_version(1);
+    write(rows::layout_row(&layout))?;
     let keys = view.live_keys();
     let mut totals = Totals {
         keys,
@@ -219,8 +221,6 @@ fn write_first_sequencer(
         span_version: right_hand.version,
         ..RangeRow::default()
     };
-    let layout = Layout::new(vec![right_hand.clone()]).map_err(corrupted)?.with_version(1);
-    write(rows::layout_row(&layout))?;
     write(rows::range_row(right_hand.id(), &row))?;
     write(rows::totals_row(&totals))
 }
