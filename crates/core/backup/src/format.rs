@@ -239,6 +239,10 @@ pub(crate) struct Writer {
     parts: BytesMut,
     unwritten: BytesMut,
     key_hint: Bytes,
+    #[cfg_attr(
+        not(feature = "next-version"),
+        expect(dead_code, reason = "there is only one format so far")
+    )]
     active: ActiveVersion,
 }
 

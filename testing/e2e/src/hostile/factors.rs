@@ -302,7 +302,7 @@ pub const FACTORS: &[Factor] = &[
     },
     Factor {
         name: "unauthenticated clients",
-        limits: &["memory for the lists of a"],
+        limits: &["memory for the lists of a", "fields of an administrative request"],
         raise: |plan, rng| {
             call(plan, rng, &[Call::Unauthenticated, Call::Discovery(Abuse::LongNames)])
         },
