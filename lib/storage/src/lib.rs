@@ -17,6 +17,7 @@ pub mod fuzzing;
 pub mod inspect;
 pub mod log;
 mod pacer;
+#[cfg(feature = "engine")]
 pub mod side_files;
 
 #[cfg(feature = "engine")]
@@ -25,4 +26,5 @@ pub use data_dir::{DataDir, DataDirError, Identity};
 pub use engine::{EngineOptions, LsmEngine};
 pub use log::{GroupWrite, Log, LogReader};
 pub use pacer::{Pacer, Unpaced, free_gradually};
+#[cfg(feature = "engine")]
 pub use side_files::SideFiles;
