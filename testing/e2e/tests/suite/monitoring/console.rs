@@ -519,6 +519,17 @@ fn the_records_of_services_are_checked_and_shown_as_text() {
     })());
 }
 
+/// A request for a keyspace, as far as the method can name one. An unknown field would be refused before the permission is checked.
+fn request_about(path: &str, keyspace: &str) -> serde_json::Value {
+    match path {
+        "kv/range" => json!({ "key": "AA==", "range_end": "AA==" }),
+        "keyspace/get" | "range/list" => json!({ "name": keyspace }),
+        "monitor/activity" | "monitor/prefixes" | "client/list" | "client/slow"
+        | "client/renewals" | "backup/targets" => json!({ "keyspace": keyspace }),
+        _ => json!({}),
+    }
+}
+
 #[test]
 #[ignore = "ci: needs a browser"]
 fn a_tenant_reaches_only_what_it_may_read() {
@@ -555,7 +566,7 @@ fn a_tenant_reaches_only_what_it_may_read() {
             ))?;
             let token = format!("token: {}", login["token"].as_str().context("no token")?);
             let call = |keyspace, path, target| {
-                let body = json!({ "keyspace": target, "name": target, "key": "AA==", "range_end": "AA==" });
+                let body = request_about(path, target);
                 post(&url(path), &[&token, &format!("quorate-keyspace: {keyspace}")], &body)
             };
             ensure!(

@@ -1,6 +1,7 @@
 //! Tries each method in docs/reference/access.md with each kind of identity, and searches the answers for what others must not see.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::time::Duration;
 
@@ -79,7 +80,7 @@ fn methods() -> Vec<(usize, &'static str, &'static str)> {
 /// The id of a lease with a key, in each keyspace.
 const LEASE: i64 = 7;
 
-/// One request for all methods, which ignore the fields that they lack. It is valid enough to reach the check of permissions.
+/// One request for all methods. Each gets only the fields that it has. It is valid enough to reach the check of permissions.
 fn request(method: &str) -> Value {
     let key = "a2V5";
     let mut all = json!({
@@ -103,6 +104,8 @@ fn request(method: &str) -> Value {
 struct Testbed {
     site: Site,
     types: DescriptorPool,
+    /// The request for each path, without the fields that the node has refused as unknown.
+    bodies: RefCell<BTreeMap<String, Value>>,
 }
 
 impl Testbed {
@@ -121,7 +124,11 @@ impl Testbed {
                 run(&endpoint, &format!("{line} --keyspace {keyspace}"))?;
             }
         }
-        Ok(Self { site, types: DescriptorPool::decode(proto::DESCRIPTORS)? })
+        Ok(Self {
+            site,
+            types: DescriptorPool::decode(proto::DESCRIPTORS)?,
+            bodies: RefCell::default(),
+        })
     }
 
     fn endpoint(&self, node: usize) -> String {
@@ -215,9 +222,20 @@ impl Testbed {
             curl.args(["-H", &format!("{header}:{}", token.unwrap_or_default())]);
         }
         if path.starts_with("/v3/") || path.starts_with("/console/api/") {
-            curl.args(["-d", &request(path).to_string()]);
+            let mut bodies = self.bodies.borrow_mut();
+            let body = bodies.entry(path.to_owned()).or_insert_with(|| request(path));
+            curl.args(["-d", &body.to_string()]);
         }
-        output(&mut curl).unwrap_or_else(|error| error.to_string())
+        let answer = output(&mut curl).unwrap_or_else(|error| error.to_string());
+        let Some((_, rest)) = answer.split_once("unrecognized field name '") else { return answer };
+        let field = rest.split('\'').next().unwrap();
+        let removed = self
+            .bodies
+            .borrow_mut()
+            .get_mut(path)
+            .and_then(|body| body.as_object_mut()?.remove(field));
+        assert!(removed.is_some(), "{path}: {answer}");
+        self.http(node, keyspace, token, path, patience)
     }
 
     fn consul(&self, node: usize, caller: &Caller, line: &str) -> Result<String> {

@@ -272,7 +272,8 @@ fn a_new_key_ends_all_simple_tokens_and_clients_log_in_again() {
                 let mut errors = Vec::new();
                 for endpoint in &endpoints {
                     for path in paths {
-                        let answer = post(endpoint, path, token, r#"{"key":"aw=="}"#)?;
+                        let body = if path.starts_with("kv/") { r#"{"key":"aw=="}"# } else { "{}" };
+                        let answer = post(endpoint, path, token, body)?;
                         errors.push(answer["message"].as_str().unwrap_or_default().to_owned());
                     }
                 }
