@@ -167,12 +167,14 @@ pub fn corrupt(directory: &Path, is_valid: bool) -> Result<usize> {
         for at in &copies {
             let number =
                 path.file_stem().and_then(|name| name.to_str()).unwrap_or_default().parse()?;
-            let is_end = |&end: &usize| bytes[end..].starts_with(&checksum(number, &bytes[..end]));
+            let is_end = |&end: &usize| {
+                bytes[end..].starts_with(&checksum(number, &bytes[HEADER_BYTES..end]))
+            };
             let end =
                 (*at..bytes.len()).find(is_end).context("the value is not in the first block")?;
             bytes[*at] ^= 1;
             if is_valid {
-                let sum = checksum(number, &bytes[..end]);
+                let sum = checksum(number, &bytes[HEADER_BYTES..end]);
                 bytes[end..][..8].copy_from_slice(&sum);
             }
         }
@@ -184,7 +186,11 @@ pub fn corrupt(directory: &Path, is_valid: bool) -> Result<usize> {
     Ok(found)
 }
 
+/// The offset of the first block in a file of the state.
+const HEADER_BYTES: usize = 12;
+
 /// The checksum of the first block in a file of the state (`docs/reference/storage-format.md`).
 fn checksum(file: u64, content: &[u8]) -> [u8; 8] {
-    xxhash_rust::xxh3::xxh3_64_with_seed(content, file.rotate_left(32)).to_le_bytes()
+    xxhash_rust::xxh3::xxh3_64_with_seed(content, file.rotate_left(32) ^ HEADER_BYTES as u64)
+        .to_le_bytes()
 }

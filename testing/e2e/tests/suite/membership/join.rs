@@ -85,10 +85,10 @@ fn a_member_refuses_the_cluster_that_two_others_have_bootstrapped_again() {
         let mut cluster = Cluster::start(&quorate()?, 3)?;
         let [first, third] = [0, 2].map(|at| cluster.servers[at].settings.endpoint());
         run(&third, "put k old")?;
-        // The third member must have met both others.
+        // The third member must have met both others. Its file has a line for each member, and four more.
         let met =
             || std::fs::read_to_string(cluster.servers[2].settings.data_dir.join("incarnations"));
-        wait_for("both peers", TIMEOUT, || met().ok().filter(|text| text.lines().count() == 3))?;
+        wait_for("both peers", TIMEOUT, || met().ok().filter(|text| text.lines().count() == 7))?;
         cluster.servers.iter_mut().try_for_each(Server::kill)?;
         for server in &mut cluster.servers[..2] {
             server.wipe()?;
