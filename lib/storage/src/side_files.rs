@@ -15,7 +15,7 @@
 //! The checksum is the CRC-32C of everything before its line. A file is written under another name, synced and then renamed, so a
 //! crash never leaves half of it.
 //!
-//! A *mark* is a file that says something by its existence. Nobody reads its content, so it can be set on a full disk.
+//! A *mark* is a file that says something by its existence. A node never reads its content, so it can set one on a full disk.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -209,7 +209,7 @@ pub(crate) struct Cluster {
     backups: backups::Backups,
     commit_wait: commit_wait::Observed,
     upgrades: upgrades::Observed,
-    /// All frames that were sent, if somebody wants them.
+    /// All frames that the members have sent. Only `sim::frames` collects them.
     pub(crate) frames: Option<Vec<Bytes>>,
     processors: growth::Processors,
     sequencers: BTreeMap<RangeId, split::Sequencer>,
