@@ -11,9 +11,10 @@ mod tax;
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser as _;
+use clap::{CommandFactory as _, Parser as _};
 use lab::check::setup_of;
 use lab::facade::{RunError, Subject};
 use lab::protocol::{RuleKind, Setup};
@@ -84,6 +85,16 @@ enum LabCommand {
     Lesson(lessons::LessonArgs),
     /// Write the lessons as recordings, for any static web server
     Export(lessons::ExportArgs),
+    /// Print a script that completes commands and options in your shell
+    Completion {
+        /// The shell that will load the script
+        shell: clap_complete::Shell,
+    },
+    /// Write a manual page for each command
+    Manual {
+        /// The directory for the pages; it is created if it does not exist
+        directory: PathBuf,
+    },
 }
 
 fn main() -> ExitCode {
@@ -114,6 +125,14 @@ impl LabArgs {
             LabCommand::Byzantine(args) => args.run(json),
             LabCommand::Lesson(args) => args.run(json),
             LabCommand::Export(args) => args.run(json),
+            LabCommand::Completion { shell } => {
+                let mut script = Vec::new();
+                clap_complete::generate(shell, &mut Self::command(), "quorate-lab", &mut script);
+                print_text(&String::from_utf8_lossy(&script))
+            }
+            LabCommand::Manual { directory } => std::fs::create_dir_all(&directory)
+                .and_then(|()| clap_mangen::generate_to(Self::command(), &directory))
+                .map_err(|error| Exit::io(format!("{}: {error}", directory.display()))),
         }
     }
 }

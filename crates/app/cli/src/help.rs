@@ -5,17 +5,18 @@
 use std::fmt::Write as _;
 
 /// The commands by task, as `quorate --help` lists them.
-pub(crate) const GROUPS: [(&str, &[&str]); 7] = [
+pub(crate) const GROUPS: [(&str, &[&str]); 8] = [
     ("Run a node", &["start", "demo", "cert"]),
     ("Read and write keys", &["put", "get", "del", "txn", "watch", "lease", "compact"]),
     ("Coordinate programs", &["lock", "elect", "guard", "service"]),
     ("Manage keyspaces and users", &["keyspace", "range", "backup", "auth", "user", "role"]),
     ("Manage the cluster", &["cluster", "node", "job", "upgrade"]),
-    ("Observe", &["status", "events", "top", "client", "bench", "debug", "version", "completion"]),
+    ("Observe", &["status", "events", "top", "client", "bench", "debug"]),
     (
         "Administer as with etcdctl",
         &["member", "endpoint", "alarm", "defrag", "move-leader", "snapshot"],
     ),
+    ("This program", &["version", "completion", "manual"]),
 ];
 
 /// The options of a node that `-h` shows.
@@ -72,8 +73,8 @@ const NODE_TOPICS: [(&str, &[&str]); 11] = [
 ];
 
 /// The commands that use no cluster, so that their help leaves out the options for connections.
-const LOCAL_COMMANDS: [&str; 7] =
-    ["start", "demo", "cert", "version", "completion", "debug inspect", "node relocate"];
+const LOCAL_COMMANDS: [&str; 8] =
+    ["start", "demo", "cert", "version", "completion", "manual", "debug inspect", "node relocate"];
 
 /// Arranges the help of all commands.
 pub(crate) fn arrange(root: clap::Command) -> clap::Command {

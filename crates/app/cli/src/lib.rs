@@ -18,6 +18,7 @@ mod print;
 #[cfg(test)]
 mod tests;
 
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::OnceLock;
 
@@ -168,6 +169,17 @@ Examples:
         /// The shell that will load the script
         shell: clap_complete::Shell,
     },
+    /// Write a manual page for each command
+    #[command(after_help = "\
+The Debian package and the archive of a release already contain these pages.
+
+Examples:
+  quorate manual ~/.local/share/man/man1
+  man quorate-backup-restore")]
+    Manual {
+        /// The directory for the pages; it is created if it does not exist
+        directory: PathBuf,
+    },
 }
 
 /// The version, as `quorate --version` prints it after the name.
@@ -260,6 +272,7 @@ fn run(cli: Cli) -> Result<()> {
             clap_complete::generate(shell, &mut command_line(), "quorate", &mut script);
             print::print_text(&String::from_utf8_lossy(&script))
         }
+        Command::Manual { directory } => write_manual(&directory, &global),
         command => {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -273,6 +286,17 @@ fn run(cli: Cli) -> Result<()> {
             })
         }
     }
+}
+
+fn write_manual(directory: &Path, global: &Global) -> Result<()> {
+    // The title of a page has room for only one line of the version.
+    let commands = command_line().version(server::VERSION);
+    let shown = directory.display().to_string();
+    std::fs::create_dir_all(directory)
+        .and_then(|()| clap_mangen::generate_to(commands, directory))
+        .map_err(|error| Exit::io(format!("{shown}: {error}")))?;
+    let text = format!("Wrote the manual pages to {shown}\n");
+    print::print_outcome(text, Object::default().with("directory", shown), global.style())
 }
 
 /// Runs a command that sends requests to a cluster.
@@ -316,6 +340,7 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         | Command::Bench(_)
         | Command::Cert(_)
         | Command::Version
-        | Command::Completion { .. } => unreachable!("`run` handles the commands without a client"),
+        | Command::Completion { .. }
+        | Command::Manual { .. } => unreachable!("`run` handles the commands without a client"),
     }
 }
