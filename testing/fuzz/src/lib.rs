@@ -35,6 +35,7 @@
 //! - The functions that restore a snapshot into a data directory are not covered, but the decoder of the snapshot is.
 
 pub mod amplify;
+mod chain;
 pub mod corpus;
 mod database;
 pub mod mutate;
@@ -78,7 +79,18 @@ const STREAMED: Memory = Memory { base: 256 << 10, per_byte: 8 };
 /// For targets that also contain a state, a connection or a simulated disk.
 const SERVED: Memory = Memory { base: 8 << 20, per_byte: 2_000 };
 
-/// All targets except [`BROKEN`].
+/// This target needs the program `openssl`, so only libFuzzer and the night run it.
+pub const CHAIN: Target = Target {
+    name: "certificate_chain",
+    reads: "a chain of certificates before it is signed; OpenSSL must accept what we accept",
+    check: chain::check,
+    samples: chain::samples,
+    has_checksums: false,
+    memory: DECODED,
+    bytes_max: 1_000,
+};
+
+/// All targets except [`CHAIN`] and [`BROKEN`].
 pub const TARGETS: &[Target] = &[
     Target {
         name: "peer_hello",
@@ -420,24 +432,29 @@ fn lab_trace(data: &[u8]) -> bool {
 /// Returns the target with this name.
 #[must_use]
 pub fn target(name: &str) -> Option<&'static Target> {
-    TARGETS.iter().chain([&BROKEN]).find(|target| target.name == name)
+    TARGETS.iter().chain([&CHAIN, &BROKEN]).find(|target| target.name == name)
 }
 
 /// Runs an input of libFuzzer with the target that `QUORATE_FUZZ_TARGET` names. For [`BROKEN`], only the bug that
 /// requires coverage can be reached.
 ///
+/// Returns whether the search should continue from this input. For [`CHAIN`] it must be valid: a missing rule adds no coverage, and only a
+/// small change of a valid chain finds it.
+///
 /// # Panics
 /// If the target violates a property, or if it does not exist.
-pub fn run_libfuzzer_input(data: &[u8]) {
+#[must_use]
+pub fn run_libfuzzer_input(data: &[u8]) -> bool {
     static NAMED: LazyLock<&Target> = LazyLock::new(|| {
         let name = std::env::var("QUORATE_FUZZ_TARGET").expect("QUORATE_FUZZ_TARGET must be set");
         target(&name).expect("QUORATE_FUZZ_TARGET must be the name of a target")
     });
-    let _accepted = if NAMED.name == BROKEN.name {
+    let is_accepted = if NAMED.name == BROKEN.name {
         BROKEN.run(&[&[2, 0], data].concat())
     } else {
         NAMED.run(data)
     };
+    is_accepted || NAMED.name != CHAIN.name
 }
 
 impl Target {

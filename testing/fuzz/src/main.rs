@@ -36,7 +36,7 @@ fn dispatch() -> Result<()> {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     match args[..] {
         ["list"] => {
-            for target in fuzz::TARGETS {
+            for target in fuzz::TARGETS.iter().chain([&fuzz::CHAIN]) {
                 println!("{}\t{}", target.name, target.reads);
             }
             Ok(())

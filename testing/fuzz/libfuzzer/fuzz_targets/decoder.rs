@@ -2,4 +2,8 @@
 //! selects the target.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| fuzz::run_libfuzzer_input(data));
+use libfuzzer_sys::Corpus;
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| -> Corpus {
+    if fuzz::run_libfuzzer_input(data) { Corpus::Keep } else { Corpus::Reject }
+});

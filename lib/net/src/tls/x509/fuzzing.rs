@@ -1,5 +1,7 @@
 //! The properties of the parser of certificates and of the check of chains, for `testing/fuzz`.
 
+use std::time::SystemTime;
+
 use super::{Certificate, Trusted, Usage};
 
 /// An authority with name constraints, and a client's certificate from it.
@@ -41,4 +43,13 @@ pub fn certificate(bytes: &[u8]) -> bool {
             .for_each(|name| _ = (constraints.allow(name), name.matches_host("a.example")));
     }
     true
+}
+
+/// Whether the first certificate is valid for a server or for a client, if only the last one is trusted.
+#[must_use]
+pub fn is_valid_chain(chain: &[Vec<u8>], is_server: bool, now: SystemTime) -> bool {
+    let parsed: Result<Vec<_>, _> = chain.iter().map(|one| Certificate::parse(one)).collect();
+    let Ok([own, others @ .., trusted]) = parsed.as_deref() else { return false };
+    let usage = if is_server { Usage::Server } else { Usage::Client };
+    Trusted(vec![trusted.clone()]).verify(own, others, usage, now).is_ok()
 }

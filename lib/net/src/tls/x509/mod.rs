@@ -99,6 +99,7 @@ impl Certificate {
         signature::algorithm_id(algorithm).filter(|_| signed_algorithm == algorithm)?;
         progress.part = "validity";
         let (not_before, not_after) = (validity.time()?, validity.time()?);
+        validity.end()?;
         progress.part = "public key";
         let key = PublicKey::read(&mut fields)?;
         progress.part = "list of extensions";
