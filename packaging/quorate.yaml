@@ -1,7 +1,8 @@
 # The settings of this member. Each key is the name of an option of `quorate start --help`.
 #
 # As it is, this file starts a single member that only programs on this machine can reach. For a cluster, change it
-# before the first start: afterwards, the member takes the list of members from its data directory.
+# before the first start: afterwards, the member takes the list of members from its data directory. The guide "Install on
+# servers" has all steps.
 
 data-dir: /var/lib/quorate/data
 audit-log: /var/log/quorate/audit.log
@@ -11,7 +12,10 @@ audit-log: /var/log/quorate/audit.log
 # advertise-client-urls: https://10.0.0.1:2379
 # listen-peer-urls: https://10.0.0.1:2380
 # initial-advertise-peer-urls: https://10.0.0.1:2380
-# initial-cluster: a=https://10.0.0.1:2380,b=https://10.0.0.2:2380,c=https://10.0.0.3:2380
+#
+# Each node but the first one joins, with a token from `quorate node token`.
+# join: https://10.0.0.2:2380
+# join-token: TOKEN
 #
 # `quorate cert --help` shows how to create these files. The group quorate must be able to read them.
 # client-transport-security:

@@ -9,10 +9,12 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 use crate::passed::{Checkout, Memory};
-use crate::run::{Steps, Task, cargo, installed, program};
+use crate::run::{Steps, Task, cargo, program, tool};
 use crate::runner::{self, Runner};
 use crate::suite::{self, Suite, Test, Tier};
-use crate::{crates, e2e, features, formats, links, metadata, night, package, readme, sources};
+use crate::{
+    crates, e2e, features, formats, links, metadata, night, package, readme, site, sources,
+};
 
 /// The options of the simulator, and the number of new seeds for each change.
 const SEEDS: [(&[&str], u64); 2] = [(&[], 100), (&["--split-merge"], 30)];
@@ -237,13 +239,13 @@ fn static_checks() -> Result<()> {
     features::check()?;
     formats::check()?;
     sources::check()?;
-    links::check()
+    links::check()?;
+    site::check()
 }
 
 /// Checks all dependencies against deny.toml. Duplicate versions are only a warning, which would fill the output.
 pub(crate) fn licenses() -> Result<()> {
-    let found = installed("bin/cargo-deny").context("cargo-deny is missing: run .ci/install")?;
-    let deny = found.join("bin/cargo-deny").to_string_lossy().into_owned();
+    let deny = tool("cargo-deny", "change")?;
     ["Cargo.toml", LIBFUZZER].into_iter().try_for_each(|manifest| {
         let options = ["--log-level", "error", "--locked", "--manifest-path", manifest];
         let check = ["check", "--config", "deny.toml", "bans", "licenses", "sources"];

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::run::{self, Task, cargo, installed, target_dir};
 use crate::runner::{Environment, Runner};
-use crate::suite::{self, Suite};
+use crate::suite::{self, Suite, Tier};
 
 /// Asks `cargo xtask ci` to include a part of these tests.
 const WANTED: &str = "QUORATE_PEERS";
@@ -70,7 +70,10 @@ pub(crate) fn server(suite: &Suite) -> Result<PathBuf> {
 pub(crate) fn task(words: &[String]) -> Result<()> {
     let suite = Suite::optimized()?;
     let tests = suite.select(|test| {
-        let is_named = words.is_empty() || words.iter().any(|word| test.name().contains(word));
+        let is_named = match words {
+            [] => test.tier < Tier::Release,
+            words => words.iter().any(|word| test.name().contains(word)),
+        };
         test.is_end_to_end() && is_named
     });
     ensure!(
@@ -82,11 +85,14 @@ pub(crate) fn task(words: &[String]) -> Result<()> {
 
 /// The command that builds what `cargo install` installs.
 pub(crate) fn release_build() -> Task {
-    // `packaging/build` also puts the commit into the version, so both use the same compiled crates.
-    let commit =
-        run::program("git", &["rev-parse", "--short", "HEAD"]).output().unwrap_or_default();
-    cargo(&["build", "--release", "--locked", "--package=quorate"])
-        .env("QUORATE_COMMIT", commit.trim())
+    // `cargo xtask release` also puts the commit into the version, so both use the same compiled crates.
+    cargo(&["build", "--release", "--locked", "--package=quorate"]).env("QUORATE_COMMIT", commit())
+}
+
+/// The commit for the version of a binary. It is empty outside a clone.
+pub(crate) fn commit() -> String {
+    let commit = run::program("git", &["rev-parse", "--short", "HEAD"]).output();
+    commit.unwrap_or_default().trim().to_owned()
 }
 
 /// A release of the server, built now unless `QUORATE_BIN` names another.

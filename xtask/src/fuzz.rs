@@ -9,7 +9,7 @@ use std::sync::Mutex;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::run::{Task, cache, cores, program, target_dir};
+use crate::run::{Task, cache, cores, program, recreate_dir, target_dir};
 use crate::suite;
 
 const HELP: &str = "\
@@ -168,14 +168,6 @@ fn flags(name: &str, seconds: u64) -> Vec<String> {
         "-verbosity=0".to_owned(),
         format!("-artifact_prefix={}/", directory("artifacts", name).display()),
     ]
-}
-
-/// Creates an empty directory, and deletes the old one if it exists.
-fn recreate_dir(path: &Path) -> Result<()> {
-    if path.exists() {
-        std::fs::remove_dir_all(path).with_context(|| path.display().to_string())?;
-    }
-    std::fs::create_dir_all(path).with_context(|| path.display().to_string())
 }
 
 fn search(name: &str, seconds: u64) -> Result<()> {

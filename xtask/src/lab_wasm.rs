@@ -1,15 +1,21 @@
 //! `cargo xtask lab-wasm`: compiles the lab to WebAssembly, for `quorate-lab export --wasm`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
-use crate::run::{cargo, installed, program, target_dir};
+use crate::run::{cargo, compiler_for, target_dir};
 
 const TARGET: &str = "wasm32-unknown-unknown";
 
 /// Builds the module. Its path is the only standard output.
 pub(crate) fn run() -> Result<()> {
+    println!("{}", build()?.display());
+    Ok(())
+}
+
+/// Builds the module, and returns its path.
+pub(crate) fn build() -> Result<PathBuf> {
     // The compiler may differ from that of the other builds, so it gets its own directory.
     let directory = target_dir().join("lab-wasm");
     let build = ["rustc", "--locked", "--package=quorate-lab-page", "--lib", "--crate-type=cdylib"];
@@ -17,24 +23,8 @@ pub(crate) fn run() -> Result<()> {
         // Each visitor downloads the module.
         .env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "s")
         .env("CARGO_PROFILE_RELEASE_STRIP", "true")
-        .env("RUSTC", compiler()?)
+        .env("RUSTC", compiler_for(TARGET, "wasm")?)
         .env("CARGO_TARGET_DIR", &directory)
         .run_quietly()?;
-    println!("{}", directory.join(TARGET).join("release/lab_page.wasm").display());
-    Ok(())
-}
-
-/// The user's own compiler if it has the target, or else the one from `.ci/install`.
-fn compiler() -> Result<PathBuf> {
-    let library = format!("lib/rustlib/{TARGET}");
-    let sysroot = program("rustc", &["--print", "sysroot"]).output()?;
-    if Path::new(sysroot.trim()).join(&library).exists() {
-        return Ok("rustc".into());
-    }
-    let toolchain = installed(&library).with_context(|| {
-        format!(
-            "no compiler has the target: run `rustup target add {TARGET}` or `.ci/install wasm`"
-        )
-    })?;
-    Ok(toolchain.join("bin/rustc"))
+    Ok(directory.join(TARGET).join("release/lab_page.wasm"))
 }

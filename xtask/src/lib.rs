@@ -1,6 +1,6 @@
 //! The project's tasks. `cargo xtask ci` is what every change must pass.
 //!
-//! The tasks check and test; they build nothing that the product needs. A fresh clone compiles this crate first, so it
+//! The tasks check, test and package; `cargo build` needs none of them. A fresh clone compiles this crate first, so it
 //! needs only two libraries (anyhow, serde_json). The measurements are in the crate `measure`, which is compiled when one of
 //! them runs. `cargo xtask` lists the tasks.
 
@@ -21,9 +21,11 @@ mod package;
 pub mod page;
 mod passed;
 mod readme;
+mod release;
 pub mod run;
 mod runner;
 mod scan;
+mod site;
 mod sources;
 mod suite;
 mod variants;
@@ -42,6 +44,7 @@ Checks and tests:
   test WORD...                 all tests whose names contain one of the words, such as raft::paper
   ci                           what every change must pass: checks, tests, searches, new simulator seeds
   night                        everything else; continues where it stopped (--help)
+  qualify                      the long checks of a release, with the shipped binaries (--help)
   e2e [WORD...]                tests with real servers, which need a real etcd, a browser or root
   sim COMMAND                  the simulator: runs, replays and shrinks seeds (--help)
   seeds [OPTION]...            like `sim run`, for thousands of seeds: compiles longer, and simulates faster
@@ -61,6 +64,8 @@ Checks and tests:
                                single checks of `ci`
 
 Builds:
+  release [PART...]            all files of a release: binaries, packages, images, the chart and the site (--help)
+  site                         the documentation as a web site, with search and the lab
   lab-wasm                     compiles the lab to WebAssembly for `quorate-lab export --wasm`, and prints the file
 
 Measurements:
@@ -85,6 +90,7 @@ Environment:
   CARGO_TARGET_DIR      the build directory; default: target
   QUORATE_PEERS=1       `ci` also runs a part of the end-to-end tests; a missing tool is an error
   QUORATE_BIN           the server under test; default: the binary of this workspace; `night` refuses it
+  QUORATE_TEST_BIN      replaces a shipped QUORATE_BIN on nodes that need a preloaded library, or act as the next release
   QUORATE_LAB_BIN       the lab under test; default: the one of this workspace
   QUORATE_SIM_BIN       the simulator whose traces the lab shows; default: the one of this workspace
   QUORATE_ETCD_37_DIR, QUORATE_ETCD_35_DIR, QUORATE_ETCD_34_DIR
@@ -113,6 +119,7 @@ pub fn dispatch(args: &[String]) -> Result<()> {
     match task {
         "test" | "e2e" if rest.iter().any(|word| word.starts_with('-')) => refuse(task, rest),
         "ci" | "crates" | "sources" | "links" | "package" | "licenses" | "lab-wasm" | "macos"
+        | "site"
             if !rest.is_empty() =>
         {
             refuse(task, rest)
@@ -130,6 +137,7 @@ pub fn dispatch(args: &[String]) -> Result<()> {
             run::program(&simulator.to_string_lossy(), &["run"]).args(rest).run()
         }
         "night" => night::run(rest),
+        "qualify" => night::qualify(rest),
         "e2e" => e2e::task(rest),
         "variants" => {
             let write = rest.iter().any(|arg| arg == "--write");
@@ -142,7 +150,9 @@ pub fn dispatch(args: &[String]) -> Result<()> {
         "readme" if rest == ["--quick"] => readme::run(readme::Extent::Quick).map(drop),
         "readme" => refuse(task, rest),
         "sources" => sources::check(),
-        "links" => links::check(),
+        "links" => links::check().and_then(|()| site::check()),
+        "release" => release::task(rest),
+        "site" => site::run(),
         "package" => package::run(),
         "lab-wasm" => lab_wasm::run(),
         "licenses" => ci::licenses(),

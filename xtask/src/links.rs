@@ -1,6 +1,8 @@
 //! Checks that the relative links of all Markdown pages point to existing files, and that the functions in their tables
 //! exist.
 
+use std::ops::Range;
+
 use anyhow::{Result, bail};
 
 use crate::run::{program, root};
@@ -40,23 +42,32 @@ pub(crate) fn check() -> Result<()> {
     Ok(())
 }
 
-/// Returns the relative targets of all links `[text](target)` outside code fences.
+/// Returns the relative targets of all links outside code fences.
 fn targets(text: &str) -> Vec<&str> {
-    let mut found = Vec::new();
-    let mut fenced = false;
-    for line in text.lines() {
-        if line.trim_start().starts_with("```") {
-            fenced = !fenced;
-        }
-        if fenced {
-            continue;
-        }
-        for part in line.split("](").skip(1) {
-            let target = part.split([')', ' ']).next().unwrap_or_default();
+    links(text).into_iter().map(|link| &text[link.target]).collect()
+}
+
+/// The positions of the two parts of `[text](target)` in a page.
+pub(crate) struct Link {
+    pub(crate) text: Range<usize>,
+    pub(crate) target: Range<usize>,
+}
+
+/// Returns the links with relative targets outside code fences, in the order of their targets.
+pub(crate) fn links(page: &str) -> Vec<Link> {
+    let (mut found, mut fenced, mut line_start) = (Vec::new(), false, 0);
+    for line in page.split_inclusive('\n') {
+        fenced ^= line.trim_start().starts_with("```");
+        for (at, _) in line.match_indices("](").take_while(|_| !fenced) {
+            let (middle, rest) = (line_start + at, &line[at + 2..]);
+            let target = rest.split([')', ' ', '\n']).next().unwrap_or_default();
             if !target.contains("://") && !target.starts_with("mailto:") {
-                found.push(target);
+                let text_start = page[..middle].rfind('[').map_or(middle, |at| at + 1);
+                let target = middle + 2..middle + 2 + target.len();
+                found.push(Link { text: text_start..middle, target });
             }
         }
+        line_start += line.len();
     }
     found
 }

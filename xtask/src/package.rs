@@ -34,9 +34,21 @@ pub(crate) fn directories() -> Result<Vec<String>> {
     Ok(published.map(|package| package.directory).chain(["xtask".to_owned()]).collect())
 }
 
+fn names() -> Result<Vec<String>> {
+    Ok(workspace()?.into_iter().filter_map(|package| package.published).collect())
+}
+
+fn archive_of(name: &str) -> PathBuf {
+    target_dir().join(format!("package/{name}-{VERSION}.crate"))
+}
+
+/// The files that [`run`] writes.
+pub(crate) fn archives() -> Result<Vec<PathBuf>> {
+    Ok(names()?.iter().map(|name| archive_of(name)).collect())
+}
+
 fn build(project: &Path) -> Result<PathBuf> {
-    let names: Vec<String> =
-        workspace()?.into_iter().filter_map(|package| package.published).collect();
+    let names = names()?;
     let selection: Vec<String> = names.iter().map(|name| format!("--package={name}")).collect();
     // The build below verifies all packages at once.
     cargo(&["package", "--quiet", "--allow-dirty", "--no-verify", "--exclude-lockfile"])
@@ -44,7 +56,7 @@ fn build(project: &Path) -> Result<PathBuf> {
         .run()?;
     let (mut dependencies, mut patches) = (String::new(), String::new());
     for name in &names {
-        let archive = target_dir().join(format!("package/{name}-{VERSION}.crate"));
+        let archive = archive_of(name);
         program("tar", &["-xzmf", &archive.to_string_lossy(), "-C", &project.to_string_lossy()])
             .output()?;
         for file in ["README.md", "LICENSE"] {

@@ -46,6 +46,50 @@ pub fn installed(file: &str) -> Option<PathBuf> {
     paths.filter(|path| path.join(file).exists()).max()
 }
 
+/// A program that `.ci/install PART` has installed.
+pub(crate) fn tool(name: &str, part: &str) -> Result<String> {
+    let file = format!("bin/{name}");
+    let found =
+        installed(&file).with_context(|| format!("{name} is missing: run `.ci/install {part}`"))?;
+    Ok(found.join(file).to_string_lossy().into_owned())
+}
+
+/// The user's own compiler if it has the target, or else the one that `.ci/install PART` has installed.
+pub(crate) fn compiler_for(target: &str, part: &str) -> Result<String> {
+    let library = format!("lib/rustlib/{target}");
+    let sysroot = program("rustc", &["--print", "sysroot"]).output()?;
+    if Path::new(sysroot.trim()).join(&library).exists() {
+        return Ok("rustc".into());
+    }
+    let toolchain = installed(&library).with_context(|| {
+        format!(
+            "no compiler has the target: run `rustup target add {target}` or `.ci/install {part}`"
+        )
+    })?;
+    Ok(toolchain.join("bin/rustc").to_string_lossy().into_owned())
+}
+
+/// Creates an empty directory, and deletes the old one if it exists.
+pub(crate) fn recreate_dir(path: &Path) -> Result<()> {
+    if path.exists() {
+        std::fs::remove_dir_all(path).with_context(|| path.display().to_string())?;
+    }
+    std::fs::create_dir_all(path).with_context(|| path.display().to_string())
+}
+
+/// Writes a file, and creates its directory.
+pub(crate) fn write(path: &Path, contents: impl AsRef<[u8]>) -> Result<()> {
+    let written = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+    written
+        .and_then(|()| std::fs::write(path, contents))
+        .with_context(|| path.display().to_string())
+}
+
+/// Reads a text file. A relative path begins at the workspace's root.
+pub(crate) fn read(path: impl AsRef<Path>) -> Result<String> {
+    std::fs::read_to_string(root().join(&path)).with_context(|| path.as_ref().display().to_string())
+}
+
 /// The number of processors that this process may use.
 pub(crate) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
@@ -97,6 +141,12 @@ impl Task {
     /// Adds arguments.
     pub(crate) fn args(mut self, args: &[String]) -> Self {
         self.command.args(args);
+        self
+    }
+
+    /// Adds one argument, such as a path.
+    pub(crate) fn arg(mut self, arg: impl AsRef<std::ffi::OsStr>) -> Self {
+        self.command.arg(arg);
         self
     }
 

@@ -69,6 +69,8 @@ pub(crate) enum Tier {
     Test,
     Ci,
     Night,
+    /// `cargo xtask qualify`
+    Release,
 }
 
 /// A test executable.
@@ -197,6 +199,7 @@ fn tier_of(report: &str, path: &str) -> Result<(Tier, bool)> {
         Some(("ci, alone", _)) => Ok((Tier::Ci, true)),
         Some(("night", _)) => Ok((Tier::Night, false)),
         Some(("night, alone", _)) => Ok((Tier::Night, true)),
+        Some(("release", _)) => Ok((Tier::Release, false)),
         _ => bail!(
             "no task runs this test: write #[ignore = \"ci: WHY\"] or #[ignore = \"night: WHY\"], not {reason:?}"
         ),

@@ -13,7 +13,7 @@ commonLabels: {}
 replicas: 3
 
 image:
-  # No image is published. Build one with `packaging/build image`, and push it to your registry.
+  # No image is published. Build one with `cargo xtask release image`, and push it to your registry.
   # global.imageRegistry replaces this, and global.imagePullSecrets adds to pullSecrets.
   registry: ""
   repository: quorate

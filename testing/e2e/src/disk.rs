@@ -116,6 +116,7 @@ impl SlowSyncs {
         let (helpers, path) = (Helpers::build(directory.path())?, directory.path().join("page"));
         std::fs::write(&path, [0; 4096])?;
         let (library, page) = (helpers.shim.display(), path.display());
+        crate::tools::use_test_build(&mut node.program);
         node.program.wrapper.extend([
             "env".into(),
             format!("LD_PRELOAD={library}"),

@@ -170,6 +170,21 @@ pub fn subject() -> Result<Program> {
     Ok(Program { extra, ..Program::for_tests(path, is_etcd) })
 }
 
+/// Changes to the binary in `QUORATE_TEST_BIN`, if that is set. The shipped binary is static, so it loads no library, and it cannot act
+/// as the next release.
+pub fn use_test_build(program: &mut Program) {
+    if let Some(path) = variable("QUORATE_TEST_BIN") {
+        program.path = path;
+    }
+}
+
+/// Returns the shipped server for arm64 under an emulator, from `QUORATE_ARM64_BIN`.
+pub fn quorate_for_arm64() -> Result<Program> {
+    let path = variable("QUORATE_ARM64_BIN")
+        .context("QUORATE_ARM64_BIN is not set: `cargo xtask qualify --only arm64` sets it")?;
+    Ok(Program::for_tests(path, false).under(&["qemu-aarch64-static"]))
+}
+
 /// Returns the server under test for a test of behaviour that etcd does not have. Fails if `QUORATE_BIN` is a real
 /// etcd.
 pub fn quorate() -> Result<Program> {

@@ -7,18 +7,22 @@
 //! Tests with real processes often wait, and five long builds are needed besides. So these builds start at once, with the lowest
 //! priority, and the jobs that need them run last.
 
+mod qualification;
 mod results;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
+use self::results::Results;
 use crate::passed::{Checkout, Memory};
-use crate::run::{Task, builder, cargo, cores, program, root, target_dir};
-use crate::runner::{self, Finished, Runner};
+use crate::release::{AMD64, Bundle, STORE};
+use crate::run::{Task, builder, cargo, cores, program, root};
+use crate::runner::{self, Environment, Finished, Runner};
 use crate::suite::{self, Suite, Test, Tier};
-use crate::{ci, e2e, formats, fuzz, macos, package, readme, variants};
+use crate::{ci, e2e, formats, fuzz, macos, package, readme, release, variants};
 
 const HELP: &str = "\
 Usage: cargo xtask night [--only TEXT,...] [--minutes N]
@@ -53,6 +57,21 @@ const FOR_PUBLISHED_BINARY: [&str; 4] = [
     "e2e::etcd_api::gateway",
     "e2e::etcd_api::watch",
 ];
+
+/// A list of jobs with its table of results: the night, or the [`qualification`] of a release.
+struct Series {
+    help: &'static str,
+    results: Results,
+    job_names: fn(&Suite) -> Vec<String>,
+    run_jobs: fn(&mut Night<'_>) -> Result<()>,
+}
+
+const NIGHT: Series = Series {
+    help: HELP,
+    results: Results { page: "docs/internals/verification.md", task: "night" },
+    job_names,
+    run_jobs: |night| night.run_jobs(),
+};
 
 /// The name of a job, and a function that does it and returns what it has covered.
 type Job = (&'static str, fn(&Night<'_>) -> Result<String>);
@@ -116,19 +135,21 @@ const LONG_BUILDS: [LongBuild; 5] = [
         })],
     },
     LongBuild {
-        task: || packaging("build"),
+        task: || Bundle::compilation(STORE, AMD64, "rustc"),
         jobs: &[
             ("packages and runbooks", |_| {
-                packaging("test").supervised(PROGRAM_TIME_MAX).run()?;
-                Ok("Debian package, image, runbooks".to_owned())
+                release::task(&["store", "deb", "image", "--arch", "amd64"].map(str::to_owned))?;
+                test_packages()
             }),
             ("the published binary", |night| night.published_binary()),
         ],
     },
 ];
 
-fn packaging(script: &str) -> Task {
-    builder(root().join("packaging").join(script), &[])
+/// Tests the packages that `cargo xtask release` has built.
+fn test_packages() -> Result<String> {
+    builder(root().join("packaging/test"), &[]).supervised(PROGRAM_TIME_MAX).run()?;
+    Ok("Debian package, install guide, runbooks, image".to_owned())
 }
 
 fn seeds(options: &[&str], count: u64) -> Result<String> {
@@ -138,10 +159,31 @@ fn seeds(options: &[&str], count: u64) -> Result<String> {
     Ok(format!("{count} seeds"))
 }
 
+/// Runs one test several times at once, each with its own variables.
+fn run_in_parts(
+    test: &Test,
+    name: &str,
+    parts: u64,
+    variables: impl Fn(u64) -> Result<Environment> + Sync,
+) -> Result<()> {
+    let run_part = &|part: u64| {
+        let directory = Runner::default().directory.join(format!("{name}-{part}"));
+        let runner = Runner { environment: variables(part)?, directory, ..Runner::default() };
+        Runner { time_max: PROGRAM_TIME_MAX, ..runner }.check(vec![test]).map(drop)
+    };
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..parts).map(|part| scope.spawn(move || run_part(part))).collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().ok().context("a thread panicked")?)
+    })
+}
+
 /// The tests that `cargo xtask ci` may skip, by job: one job for each crate, and for each module of end-to-end tests.
 fn test_jobs(suite: &Suite) -> BTreeMap<String, Vec<&Test>> {
     let mut jobs = BTreeMap::<String, Vec<&Test>>::new();
-    for test in suite.select(|test| test.tier > Tier::Test && !variants::is_search(test)) {
+    let is_slow = |test: &Test| matches!(test.tier, Tier::Ci | Tier::Night);
+    for test in suite.select(|test| is_slow(test) && !variants::is_search(test)) {
         let name = if test.is_end_to_end() {
             test.module()
         } else {
@@ -159,7 +201,7 @@ fn job_names(suite: &Suite) -> Vec<String> {
 
 /// Prints how many commits ago each job has run.
 pub(crate) fn print_ages(suite: &Suite) -> Result<()> {
-    print!("\n{}", results::ages(&job_names(suite))?);
+    print!("\n{}", NIGHT.results.ages(&job_names(suite))?);
     Ok(())
 }
 
@@ -172,7 +214,7 @@ struct Options {
 }
 
 impl Options {
-    fn parse(args: &[String]) -> Result<Self> {
+    fn parse(args: &[String], help: &str) -> Result<Self> {
         let mut options = Self::default();
         for option in args.chunks(2) {
             match option {
@@ -187,7 +229,7 @@ impl Options {
                     );
                     options.only.extend(value.split(',').map(str::to_owned));
                 }
-                _ => bail!("{} is not an option with a value\n\n{HELP}", option[0]),
+                _ => bail!("{} is not an option with a value\n\n{help}", option[0]),
             }
         }
         Ok(options)
@@ -199,11 +241,20 @@ impl Options {
 }
 
 pub(crate) fn run(args: &[String]) -> Result<()> {
-    if args.iter().any(|arg| matches!(arg.as_str(), "--help" | "-h")) {
-        print!("{HELP}");
+    run_series(&NIGHT, args)
+}
+
+/// `cargo xtask qualify`
+pub(crate) fn qualify(args: &[String]) -> Result<()> {
+    run_series(&qualification::SERIES, args)
+}
+
+fn run_series(series: &Series, args: &[String]) -> Result<()> {
+    if crate::asks_for_help(args) {
+        print!("{}", series.help);
         return Ok(());
     }
-    let options = Options::parse(args)?;
+    let options = Options::parse(args, series.help)?;
     let checkout = Checkout::now()?;
     let Checkout { changes, variables, .. } = &checkout;
     ensure!(
@@ -211,29 +262,33 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "commit first: results are recorded by commit\n{}",
         changes.join("\n")
     );
-    ensure!(variables.is_empty(), "unset {}: the night has fixed settings", variables.join(", "));
+    ensure!(variables.is_empty(), "unset {}: the jobs have fixed settings", variables.join(", "));
     let begun = Instant::now();
     let suite = Suite::full()?;
-    let jobs = job_names(&suite);
+    let jobs = (series.job_names)(&suite);
+    let results = series.results;
     if let Some(text) = options.only.iter().find(|text| !jobs.iter().any(|job| job.contains(*text)))
     {
         bail!("no job has {text:?} in its name. The jobs are:\n  {}", jobs.join("\n  "));
     }
     let mut memories = BTreeMap::new();
     for job in jobs {
-        let memory = checkout.memory(&format!("night {}", job.replace("::", " ")), &[])?;
+        let memory =
+            checkout.memory(&format!("{} {}", results.task, job.replace("::", " ")), &[])?;
         memories.insert(job, memory);
     }
-    let mut night = Night { suite: &suite, options, checkout, memories, begun, failed: Vec::new() };
+    let mut night =
+        Night { suite: &suite, results, options, checkout, memories, begun, failed: Vec::new() };
     println!("{} of {} jobs must run.", night.open_jobs(), night.memories.len());
-    night.run_jobs()?;
-    println!("\nThe night took {} minutes.", begun.elapsed().as_secs().div_ceil(60));
+    (series.run_jobs)(&mut night)?;
+    println!("\nThe jobs took {} minutes.", begun.elapsed().as_secs().div_ceil(60));
     night.verdict()
 }
 
-/// A run of the night.
+/// A run of a [`Series`].
 struct Night<'a> {
     suite: &'a Suite,
+    results: Results,
     options: Options,
     /// The code under test.
     checkout: Checkout,
@@ -266,10 +321,7 @@ impl<'a> Night<'a> {
             Ok(Runner { environment: e2e::tools()?, ..Runner::default() })
         })?;
         self.run_tests("end to end", end_to_end, |night| {
-            let mut runner = e2e::runner(night.suite, &e2e::server(night.suite)?)?;
-            // The hostile tenant uses the seeds of this commit.
-            runner.environment.push(("QUORATE_HOSTILE_SEED", ci::first_seed()?.to_string().into()));
-            Ok(Runner { at_once: END_TO_END_AT_ONCE, ..runner })
+            night.end_to_end_runner(&e2e::server(night.suite)?)
         })?;
         for (build, jobs) in builds {
             if let Some(mut build) = build {
@@ -281,10 +333,18 @@ impl<'a> Night<'a> {
         Ok(())
     }
 
+    fn end_to_end_runner(&self, server: &Path) -> Result<Runner> {
+        let mut runner = e2e::runner(self.suite, server)?;
+        // The hostile tenant uses the seeds of this commit.
+        runner.environment.push(("QUORATE_HOSTILE_SEED", ci::first_seed()?.to_string().into()));
+        Ok(Runner { at_once: END_TO_END_AT_ONCE, ..runner })
+    }
+
     /// Whether the user has selected a job that has not passed yet, or whose result is no longer in the table.
     fn is_open(&self, job: &str) -> bool {
         let commit = self.memories[job].commit();
-        self.options.selects(job) && !commit.is_some_and(|commit| results::has_passed(job, &commit))
+        self.options.selects(job)
+            && !commit.is_some_and(|commit| self.results.has_passed(job, &commit))
     }
 
     fn open_jobs(&self) -> usize {
@@ -361,10 +421,10 @@ impl<'a> Night<'a> {
             commit: self.checkout.commit[..8].to_owned(),
             seconds: took.as_secs(),
         };
-        results::record(job, row, |name| self.memories.contains_key(name))?;
+        self.results.record(job, row, |name| self.memories.contains_key(name))?;
         let (minutes, failed) = (self.begun.elapsed().as_secs() / 60, self.failed.len());
         let left = self.open_jobs() - failed;
-        println!("night, minute {minutes}: {job} has ended; {left} jobs left, {failed} failed");
+        println!("minute {minutes}: {job} has ended; {left} jobs left, {failed} failed");
         Ok(())
     }
 
@@ -372,14 +432,16 @@ impl<'a> Night<'a> {
         ensure!(self.failed.is_empty(), "these jobs have failed: {}", self.failed.join(", "));
         let open = self.open_jobs();
         ensure!(open == 0, "the time is over, and {open} jobs have not run: repeat the command");
-        println!("All selected jobs have passed. Commit {}, which has the results.", results::PAGE);
+        println!(
+            "All selected jobs have passed. Commit {}, which has the results.",
+            self.results.page
+        );
         Ok(())
     }
 
     /// All other jobs test a server with the profile `checked`. This one tests the static binary of the packages.
     fn published_binary(&self) -> Result<String> {
-        packaging("build").run()?;
-        let runner = e2e::runner(self.suite, &target_dir().join("packages/quorate"))?;
+        let runner = e2e::runner(self.suite, &Bundle::build(STORE, AMD64)?.binary())?;
         let is_wanted = |test: &Test| {
             test.is_end_to_end() && FOR_PUBLISHED_BINARY.contains(&test.module().as_str())
         };
@@ -393,8 +455,9 @@ impl<'a> Night<'a> {
         formats::baseline_build().supervised(PROGRAM_TIME_MAX).run()?;
         let mut runner = e2e::runner(self.suite, &e2e::server(self.suite)?)?;
         runner.environment.push(("QUORATE_BASELINE_BIN", formats::baseline_server().into()));
-        let count =
-            runner.check(self.suite.select(|test| test.module() == "e2e::upgrades::rolling"))?;
+        let is_wanted =
+            |test: &Test| test.module() == "e2e::upgrades::rolling" && test.tier == Tier::Night;
+        let count = runner.check(self.suite.select(is_wanted))?;
         Ok(format!("{count} tests from {commit:.8}"))
     }
 
@@ -403,20 +466,11 @@ impl<'a> Night<'a> {
         let test = self.suite.test("raft::simulation::every_property_holds_in_every_seed")?;
         let first = ci::first_seed()?;
         let parts = cores() as u64;
-        let run_part = |part: u64| {
-            let environment = vec![
+        run_in_parts(test, "raft-seeds", parts, |part| {
+            Ok(vec![
                 ("RAFT_FIRST_SEED", (first + part * RAFT_SEEDS).to_string().into()),
                 ("RAFT_SEEDS", RAFT_SEEDS.to_string().into()),
-            ];
-            let directory = Runner::default().directory.join(format!("raft-seeds-{part}"));
-            Runner { environment, directory, ..Runner::default() }.check(vec![test]).map(drop)
-        };
-        std::thread::scope(|scope| {
-            let threads: Vec<_> =
-                (0..parts).map(|part| scope.spawn(move || run_part(part))).collect();
-            threads
-                .into_iter()
-                .try_for_each(|thread| thread.join().ok().context("a thread panicked")?)
+            ])
         })?;
         Ok(format!("{} seeds", parts * RAFT_SEEDS))
     }

@@ -1,4 +1,4 @@
-//! The table with the latest result of each job of the night, and the ages of these results.
+//! The table with the latest result of each job of the night or of the qualification, and the ages of these results.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -8,8 +8,6 @@ use anyhow::Result;
 use crate::page;
 use crate::run::program;
 
-pub(super) const PAGE: &str = "docs/internals/verification.md";
-const PART: &str = "night";
 const FAILED: &str = "**failed**";
 
 /// The latest run of a job.
@@ -25,24 +23,38 @@ pub(super) struct Row {
 /// The rows by job.
 type Table = BTreeMap<String, Row>;
 
-/// Replaces the row of a job, and removes the rows of jobs that no longer exist.
-pub(super) fn record(job: &str, row: Row, exists: impl Fn(&str) -> bool) -> Result<()> {
-    let mut table = parse(&page::part(PAGE, PART)?);
-    table.retain(|name, _| exists(name));
-    table.insert(job.to_owned(), row);
-    page::replace(PAGE, PART, &render(&table))
+/// The place of a table.
+#[derive(Clone, Copy)]
+pub(super) struct Results {
+    pub(super) page: &'static str,
+    /// The name of the task, and of its part of the page.
+    pub(super) task: &'static str,
 }
 
-/// Whether the table says that the latest run of a job has passed, and that it has tested this commit.
-pub(super) fn has_passed(job: &str, commit: &str) -> bool {
-    let table = parse(&page::part(PAGE, PART).unwrap_or_default());
-    table.get(job).is_some_and(|row| row.covered.is_some() && commit.starts_with(&row.commit))
-}
+impl Results {
+    fn read(self) -> Result<Table> {
+        Ok(parse(&page::part(self.page, self.task)?))
+    }
 
-/// Lists the jobs by the number of commits since their latest run.
-pub(super) fn ages(jobs: &[String]) -> Result<String> {
-    let history = program("git", &["rev-list", "HEAD"]).output()?;
-    Ok(describe_ages(jobs, &parse(&page::part(PAGE, PART)?), &history))
+    /// Replaces the row of a job, and removes the rows of jobs that no longer exist.
+    pub(super) fn record(self, job: &str, row: Row, exists: impl Fn(&str) -> bool) -> Result<()> {
+        let mut table = self.read()?;
+        table.retain(|name, _| exists(name));
+        table.insert(job.to_owned(), row);
+        page::replace(self.page, self.task, &render(&table))
+    }
+
+    /// Whether the table says that the latest run of a job has passed, and that it has tested this commit.
+    pub(super) fn has_passed(self, job: &str, commit: &str) -> bool {
+        let table = self.read().unwrap_or_default();
+        table.get(job).is_some_and(|row| row.covered.is_some() && commit.starts_with(&row.commit))
+    }
+
+    /// Lists the jobs by the number of commits since their latest run.
+    pub(super) fn ages(self, jobs: &[String]) -> Result<String> {
+        let history = program("git", &["rev-list", "HEAD"]).output()?;
+        Ok(describe_ages(jobs, &self.read()?, &history))
+    }
 }
 
 /// `history` has one commit in each line, beginning with the newest.

@@ -170,6 +170,7 @@ impl Site {
             format!("QUORATE_SHIM={}", path.display()),
         ];
         for node in &mut self.side.cluster.servers {
+            crate::tools::use_test_build(&mut node.settings.program);
             node.settings.program.wrapper.extend(wrapper.clone());
         }
         self.start_again()?;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use e2e::server::{Program, Server};
 use e2e::shell::TIMEOUT;
-use e2e::tools::quorate;
+use e2e::tools::{quorate, use_test_build};
 
 /// The release that supports only the present cluster version: the binary of the baseline if the night has built it.
 fn old_release() -> Result<Program> {
@@ -25,7 +25,8 @@ fn next_release() -> Result<Program> {
     quorate().map(as_next_release)
 }
 
-pub(crate) fn as_next_release(program: Program) -> Program {
+pub(crate) fn as_next_release(mut program: Program) -> Program {
+    use_test_build(&mut program);
     program.under(&["env", &format!("{}=1", cluster_version::next::VARIABLE)])
 }
 

@@ -1,6 +1,7 @@
 //! Rolling upgrades of a cluster with TLS, users and backups, while clients run.
 //!
 //! The night runs these tests twice: with this build as the old release, and with the binary of the commit in `formats/baseline`.
+//! A change of the architecture has the same steps, so its test is here, too.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Command, Stdio};
@@ -19,7 +20,7 @@ use e2e::follow::{KEYSPACE, Migration, RUNTIME, Side, ensure_equal, eventually, 
 use e2e::ports;
 use e2e::server::{Program, Server, Settings, wait_for};
 use e2e::shell::{Running, TIMEOUT, json, output};
-use e2e::tools::clients;
+use e2e::tools::{clients, quorate, quorate_for_arm64};
 use history::record::{Call, Get, Span};
 
 use super::{NEXT, install, next_release, old_release, refuses_to_start};
@@ -261,7 +262,11 @@ fn up_back_and_up_again(sides: &mut Migration) -> Result<()> {
     node.restart()?;
     upgrade.done("the old release has refused the directory")?;
     upgrade.check_history()?;
+    promote_standby(sides)
+}
 
+/// The standby must have all keys and users of its source.
+fn promote_standby(sides: &mut Migration) -> Result<()> {
     let expected = sides.source.connect(0, ROOT)?.read_all(0)?.kvs;
     let users = sides.source.connect(0, ROOT)?.users()?;
     sides.source.cluster.check_alive()?;
@@ -276,14 +281,67 @@ fn logs(side: &Side) -> String {
     Vec::from_iter(side.cluster.servers.iter().map(Server::log_end)).join("\n--\n")
 }
 
+/// Each step makes one architecture read what the other has written: messages, snapshots between replicas, data directories and backups.
+fn to_arm64_and_back(sides: &mut Migration) -> Result<()> {
+    let [amd64, arm64] = [quorate()?, quorate_for_arm64()?];
+    let mut change = Upgrade::start(sides)?;
+    change.switch(0, &arm64)?;
+    change.use_old_features()?;
+    ensure_equal_hashes(&change.sides.source)?;
+    change.change_nodes(&arm64, &arm64)?;
+    change.switch(2, &arm64)?;
+    change.admin("backup restore new1 --as=from-both")?;
+    change.use_old_features()?;
+
+    // After a crash, the other architecture must replay the log.
+    let node = &mut change.sides.source.cluster.servers[0];
+    node.kill()?;
+    change.clients.incarnations[0].fetch_add(1, SeqCst);
+    install(node, &amd64);
+    node.restart()?;
+    eventually("the restarted node", || change.sides.source.connect(0, ROOT)?.revision())?;
+    change.switch(1, &amd64)?;
+    ensure_equal_hashes(&change.sides.source)?;
+    change.switch(2, &amd64)?;
+    change.admin("backup restore new2 --as=from-arm64")?;
+    for (keyspace, value) in [("from-both", "k\n1"), ("from-arm64", "k\n2")] {
+        ensure!(change.admin(&format!("get k --keyspace={keyspace}"))? == value, "{keyspace}");
+    }
+    change.admin("backup verify")?;
+    change.check_history()?;
+    promote_standby(sides)
+}
+
+/// A member whose hash differed would stop as corrupt.
+fn ensure_equal_hashes(side: &Side) -> Result<()> {
+    admin(side, "put hashed value")?;
+    eventually("equal hashes", || {
+        let members = json(admin(side, "endpoint hashkv -w json"))?;
+        let hashes = Vec::from_iter((0..NODES).map(|node| &members[node]["HashKV"]["hash"]));
+        ensure!(hashes.iter().all(|hash| hash.is_u64() && *hash == hashes[0]), "{members}");
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "release: needs the shipped binary for arm64, and QEMU"]
+fn the_history_is_correct_while_a_cluster_changes_to_arm64_and_back() -> Result<()> {
+    with_standby(to_arm64_and_back)
+}
+
 #[test]
 #[ignore = "night: starts two clusters, and restarts their nodes a dozen times"]
 fn the_history_is_correct_while_a_cluster_goes_up_back_and_up_again() -> Result<()> {
+    with_standby(up_back_and_up_again)
+}
+
+/// Starts a cluster and its future standby, and adds their state to an error of the steps.
+fn with_standby(steps: fn(&mut Migration) -> Result<()>) -> Result<()> {
     let files = Arc::new(Files::new()?);
     let source = start_cluster(&files)?;
     let target = Side::of_release(&old_release()?, NODES, Some(&files))?;
     Migration { source, target }.test(|sides| {
-        up_back_and_up_again(sides).map_err(|error| {
+        steps(sides).map_err(|error| {
             let status = admin(&sides.source, "status").unwrap_or_else(|error| error.to_string());
             anyhow::anyhow!("{error:#}\n\n{status}\n\n{}", logs(&sides.source))
         })

@@ -1,0 +1,124 @@
+//! The site's table of contents. It comes from the tables in docs/README.md, so there is only one list of pages.
+
+use std::fmt::Write as _;
+
+use anyhow::{Result, ensure};
+
+use super::resolve;
+use crate::links::links;
+use crate::run::{program, read};
+
+const INDEX: &str = "docs/README.md";
+
+/// The entries of the site's sidebar, in their order.
+pub(super) struct Contents(Vec<Entry>);
+
+#[derive(Debug, PartialEq, Eq)]
+struct Entry {
+    /// The heading under which the index lists it.
+    part: String,
+    title: String,
+    /// The path in the repository.
+    page: String,
+    /// Whether it belongs to the `README.md` of its directory, as a decision record does.
+    is_nested: bool,
+}
+
+impl Contents {
+    /// # Errors
+    /// If a page in `docs/` is missing in the index.
+    pub(super) fn of_repository() -> Result<Self> {
+        let listing = ["ls-files", "--cached", "--others", "--exclude-standard", "docs/*.md"];
+        let listing = program("git", &listing).output()?;
+        let titled = |page: &str| {
+            let title = read(page)?.lines().next().unwrap_or_default().replace("# ", "");
+            Ok((page.to_owned(), title))
+        };
+        Self::new(&read(INDEX)?, &listing.lines().map(titled).collect::<Result<Vec<_>>>()?)
+    }
+
+    /// Takes the links in the first column of each table. `pages` has the path and the title of each page that must be in the site.
+    fn new(index: &str, pages: &[(String, String)]) -> Result<Self> {
+        let (mut entries, mut part) = (Vec::new(), "");
+        for line in index.lines() {
+            if line.starts_with("##") {
+                part = line.trim_start_matches('#').trim();
+            }
+            let cell = line.strip_prefix('|').and_then(|row| row.split('|').next()).unwrap_or("");
+            for link in links(cell) {
+                let entry = |page: &str, title: &str, is_nested| Entry {
+                    part: part.to_owned(),
+                    title: title.to_owned(),
+                    page: page.to_owned(),
+                    is_nested,
+                };
+                let page = resolve(INDEX, &cell[link.target]);
+                ensure!(
+                    page.ends_with(".md"),
+                    "{INDEX}: the first column has {page}, which is no page"
+                );
+                entries.push(entry(&page, &cell[link.text], false));
+                if let Some(directory) = page.strip_suffix("README.md") {
+                    let inside =
+                        pages.iter().filter(|(one, _)| one.starts_with(directory) && *one != page);
+                    entries.extend(inside.map(|(page, title)| entry(page, title, true)));
+                }
+            }
+        }
+        let contents = Self(entries);
+        for (page, _) in pages {
+            let count = contents.pages().filter(|listed| listed == page).count();
+            ensure!(
+                count == 1,
+                "{page} must be in the first column of one table in {INDEX}, not of {count}"
+            );
+        }
+        Ok(contents)
+    }
+
+    /// The paths of all pages in the repository.
+    pub(super) fn pages(&self) -> impl Iterator<Item = &str> {
+        [INDEX].into_iter().chain(self.0.iter().map(|entry| entry.page.as_str()))
+    }
+
+    /// mdBook's `SUMMARY.md`. `path` returns where a page is in the site.
+    pub(super) fn summary(&self, path: fn(&str) -> String) -> String {
+        let (mut summary, mut last_part) = (format!("[Quorate]({})\n", path(INDEX)), "");
+        for Entry { part, title, page, is_nested } in &self.0 {
+            if part != last_part {
+                let _infallible = writeln!(summary, "\n# {part}\n");
+                last_part = part;
+            }
+            let indent = if *is_nested { "  " } else { "" };
+            let _infallible = writeln!(summary, "{indent}- [{title}]({})", path(page));
+        }
+        summary
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TABLES: &str = "[intro](a.md)\n## One\n| [A](a.md) | see [b](b.md) |\n### Two\n| [Notes](notes/README.md) | x |\n";
+
+    fn pages(paths: &[&str]) -> Vec<(String, String)> {
+        paths.iter().map(|path| (format!("docs/{path}"), "Title".to_owned())).collect()
+    }
+
+    #[test]
+    fn the_summary_follows_the_tables() {
+        let pages = pages(&["README.md", "a.md", "notes/1.md", "notes/README.md"]);
+        assert_eq!(
+            Contents::new(TABLES, &pages).unwrap().summary(str::to_owned),
+            "[Quorate](docs/README.md)\n\n# One\n\n- [A](docs/a.md)\n\n# Two\n\n\
+             - [Notes](docs/notes/README.md)\n  - [Title](docs/notes/1.md)\n"
+        );
+    }
+
+    #[test]
+    fn a_page_that_is_missing_or_repeated_is_an_error() {
+        assert!(Contents::new(TABLES, &pages(&["b.md"])).is_err());
+        assert!(Contents::new(&TABLES.repeat(2), &pages(&["a.md"])).is_err());
+    }
+}
