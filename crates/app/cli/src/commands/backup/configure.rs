@@ -1,6 +1,6 @@
 //! `backup enable`, `disable`, `full` and `status`.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use client::Client;
 use proto::quorate::v1::{self as pb, BackupCoverage, backup_configure_request::Action};
@@ -19,7 +19,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A command gives up if a keyspace has an error or no leader for this time, and no other base is completed.
 const TROUBLE_MAX: Duration = Duration::from_secs(20);
 
-/// How long the deletion of a keyspace waits for its backup.
+/// How long the deletion of a keyspace, or the restore of a recent moment, waits for its backup.
 const LAST_UPLOAD_MAX: Duration = Duration::from_secs(10);
 
 /// Back up all present and future keyspaces continuously, or change how
@@ -281,22 +281,38 @@ async fn wait_for_bases(
 
 /// Waits until the backup of a keyspace has its present revision, because a deletion ends the uploads. Only warns if that takes long.
 pub(in crate::commands) async fn wait_for_upload(client: &Client, name: &str) {
+    if !catches_up(client, name).await {
+        eprintln!(
+            "Warning: the backup of {name} lacks its last writes. `quorate backup list --keyspace {name}` shows what remains"
+        );
+    }
+}
+
+/// A backup has a moment only after its next upload. So this waits for that upload if the moment was in the last seconds.
+pub(super) async fn wait_for_moment(client: &Client, name: &str, time_ms: u64) {
+    let moment = SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms);
+    if moment.elapsed().is_ok_and(|age| age < LAST_UPLOAD_MAX) {
+        // The restore fails if the moment is still missing.
+        catches_up(client, name).await;
+    }
+}
+
+/// Returns `false` if the keyspace has a backup, and that does not get its present revision in time.
+async fn catches_up(client: &Client, name: &str) -> bool {
     let began = Instant::now();
     let mut wanted = None;
-    // The deletion reports errors.
+    // The command's next call reports errors.
     while let Ok(pb::Keyspace { revision, backup: Some(backup), .. }) = client.keyspace(name).await
     {
         if backup.coverage() != BackupCoverage::BackupOn
             || backup.revision >= *wanted.get_or_insert(revision)
         {
-            return;
+            break;
         }
         if began.elapsed() >= LAST_UPLOAD_MAX {
-            eprintln!(
-                "Warning: the backup of {name} lacks its last writes. `quorate backup list --keyspace {name}` shows what remains"
-            );
-            return;
+            return false;
         }
         tokio::time::sleep(POLL).await;
     }
+    true
 }

@@ -250,7 +250,11 @@ impl RestoreArgs {
                 return DirectoryRestore { dir, args: self }.run(cluster).await;
             }
             Source::Store(location) => selection.location = Some(location),
-            Source::Targets => {}
+            Source::Targets => {
+                if let (Some(name), Some(time_ms)) = (&self.name, self.moment.at) {
+                    super::configure::wait_for_moment(&cluster.client, name, time_ms).await;
+                }
+            }
         }
         if self.replace {
             self.confirmation
