@@ -1,4 +1,4 @@
-//! `demo`: runs a cluster of real processes in one terminal. Keys stop, restart and add members.
+//! `demo`: runs a cluster of real processes in one terminal. A tour shows what it can do, and keys stop, restart and add members.
 //!
 //! Each member is a separate `quorate start` process. It listens on loopback and stores its data in a temporary
 //! directory. Clients write to the cluster all the time. The demo requests the status of all members a few times per
@@ -6,13 +6,16 @@
 //!
 //! [`members`] starts and stops the processes. [`watcher`] sends the writes and status requests. [`view`] formats the
 //! results, without I/O. [`screen`] controls the terminal. [`growth`] fills a keyspace whose ranges split.
-//! [`console`] shows the cluster in a browser. [`services`] runs and registers a few services.
+//! [`console`] shows the cluster in a browser. [`services`] runs and registers a few services. [`tour`] creates
+//! keyspaces, kills a leader and undoes a deletion, and [`progress`] has its text.
 
 mod console;
 mod growth;
 mod members;
+mod progress;
 mod screen;
 mod services;
+mod tour;
 mod view;
 mod watcher;
 
@@ -27,9 +30,11 @@ use crate::commands::signals::stop_signal;
 use crate::exit::{Exit, Result};
 use crate::print::print_text;
 use crate::print::text::parse_duration;
-use members::Members;
+use members::{Members, Process};
+use progress::Progress;
 use screen::{Key, Screen};
-use view::History;
+use tour::{Fault, Tour};
+use view::{History, Sample};
 use watcher::Watcher;
 
 /// How often the demo reads keys and checks for ended processes.
@@ -38,14 +43,21 @@ const TICK: Duration = Duration::from_millis(50);
 const REDRAW: Duration = Duration::from_millis(200);
 /// How often the plain text is printed.
 const PLAIN_EVERY: Duration = Duration::from_secs(1);
+/// The plain text names an error that has stopped the tour for this long.
+const PLAIN_OBSTACLE_AFTER: Duration = Duration::from_secs(60);
 
-/// Run several members and open their console: see ranges split, and stop or add members
+/// Run a cluster, and watch many keyspaces, a failure, and a deletion that is undone
+///
+/// The members are real processes on this machine, with their data in a temporary directory. A tour creates 100 keyspaces, kills a
+/// leader while it writes orders, deletes the orders, and restores them from a continuous backup. It needs no key, and reports what it
+/// has observed. Meanwhile the keyspace grow fills and splits. After the tour, the demo opens the console in a browser.
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 Examples:
-  quorate demo                  press 1 and k to kill the first member; another one takes over
+  quorate demo                  watch the tour, and press q to quit
+  quorate demo --no-tour        press 1 and k to kill the first member; others take over
   quorate demo --nodes 3        press a to add a member; ranges move to it
-  quorate demo --for 10s | cat  print plain text for ten seconds")]
+  quorate demo --for 2m | cat   print plain text for two minutes")]
 pub(crate) struct DemoArgs {
     /// Number of members, from 1 to 9
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=9))]
@@ -62,11 +74,13 @@ pub(crate) struct DemoArgs {
     /// Print plain text even if stdout is a terminal
     #[arg(long)]
     plain: bool,
-
+    /// Leave out the tour, so that only you stop members
+    #[arg(long)]
+    no_tour: bool,
     /// Only show the address of the console, and open no browser
     #[arg(long)]
     no_browser: bool,
-    /// The program to run as a member: `quorate`, or another program with the options of etcd
+    /// The program to run as a member: `quorate`, or another program with the options of etcd. That needs --no-tour
     #[arg(long, value_name = "PATH", hide = true)]
     program: Option<PathBuf>,
 }
@@ -84,12 +98,16 @@ impl DemoArgs {
         let mut members = Members::start(&program, self.nodes)?;
         let mut watcher = Watcher::start(&members.endpoints(), self.writers)?;
         let console = Console::start().await.map_err(Exit::io)?;
-        services::start(watcher.client()).await.map_err(Exit::io)?;
+        services::start(client::Client::new(watcher.client_config())).await.map_err(Exit::io)?;
         let deadline = self.limit.map(|limit| Instant::now() + limit);
-        let add_at = self.add_after.map(|after| Instant::now() + after);
+        let tour = if self.no_tour {
+            None
+        } else {
+            Some(Tour::start(watcher.client_config(), &members.create_backup_dir()?))
+        };
         let plain = self.plain || !std::io::stdout().is_terminal();
         let shown = tokio::select! {
-            shown = show(&mut members, &mut watcher, console, (plain, !plain && !self.no_browser), add_at) => shown,
+            shown = self.show(&mut members, &mut watcher, console, tour, plain) => shown,
             () = stop_signal() => Ok(()),
             () = until(deadline) => Ok(()),
         };
@@ -98,6 +116,65 @@ impl DemoArgs {
         let printed = if plain { Ok(()) } else { print_text(&text) };
         members.end().await;
         shown.and(printed)
+    }
+
+    /// Shows the state of the cluster until the user quits.
+    async fn show(
+        &self,
+        members: &mut Members,
+        watcher: &mut Watcher,
+        mut console: Console,
+        mut tour: Option<Tour>,
+        plain: bool,
+    ) -> Result<()> {
+        let mut history = History::new(Instant::now());
+        let mut output = Output::open(plain, &console, members)?;
+        let mut add_at = self.add_after.map(|after| Instant::now() + after);
+        let mut opens_browser = !plain && !self.no_browser;
+        let mut selected = 0;
+        let mut next = Instant::now();
+        loop {
+            members.reap();
+            let mut keys = console.actions.try_recv().unwrap_or_default();
+            while let Some(key) = output.key()? {
+                keys.push(key);
+            }
+            for key in keys {
+                match key {
+                    Key::Quit => return Ok(()),
+                    Key::Select(index) => selected = index.min(members.len() - 1),
+                    Key::Up => selected = selected.checked_sub(1).unwrap_or(members.len() - 1),
+                    Key::Down => selected = (selected + 1) % members.len(),
+                    Key::Kill => members.kill(selected),
+                    Key::Pause => members.pause_or_continue(selected),
+                    Key::Add => add_at = Some(Instant::now()),
+                    Key::Restart => members.restart(selected)?,
+                }
+                next = Instant::now();
+            }
+            let progress = tour.as_mut().map(|tour| serve_tour(tour, members)).transpose()?;
+            console.running.send_replace(members.running_endpoints());
+            // A browser would hide the tour.
+            if watcher.token().is_some()
+                && progress.as_ref().is_none_or(Progress::has_ended)
+                && std::mem::take(&mut opens_browser)
+            {
+                console.open_browser();
+            }
+            if let Some(token) = watcher.token()
+                && add_at.take_if(|at| *at <= Instant::now()).is_some()
+            {
+                members.add(token)?;
+                watcher.follow(&members.endpoints())?;
+            }
+            if Instant::now() >= next {
+                next = Instant::now() + if plain { PLAIN_EVERY } else { REDRAW };
+                let sample = watcher.sample(members, selected);
+                history.record(&sample);
+                output.show(&sample, &history, progress.as_ref())?;
+            }
+            tokio::time::sleep(TICK).await;
+        }
     }
 }
 
@@ -108,68 +185,69 @@ async fn until(deadline: Option<Instant>) {
     }
 }
 
-/// Shows the state of the cluster until the user quits.
-async fn show(
-    members: &mut Members,
-    watcher: &mut Watcher,
-    mut console: Console,
-    (plain, mut opens_browser): (bool, bool),
-    mut add_at: Option<Instant>,
-) -> Result<()> {
-    let (history, address) =
-        (&mut History::new(Instant::now()), format!("console: {}", console.url));
-    if plain {
-        eprintln!("{address}\n{}", members.discovery_hints().join("\n"));
+/// Kills or restarts a member if the tour asks for that, and tells the tour which members run.
+fn serve_tour(tour: &mut Tour, members: &mut Members) -> Result<Progress> {
+    match tour.faults.try_recv() {
+        Ok(Fault::Kill(index)) => members.kill(index),
+        Ok(Fault::Restart(index)) => members.restart(index)?,
+        Err(_) => {}
     }
-    let mut screen = if plain { None } else { Some(Screen::open().map_err(Exit::io)?) };
-    let every = if plain { PLAIN_EVERY } else { REDRAW };
-    let mut selected = 0;
-    let mut next = Instant::now();
-    loop {
-        members.reap();
-        let mut keys = console.actions.try_recv().unwrap_or_default();
-        while let Some(key) = screen.as_mut().map_or(Ok(None), Screen::key).map_err(Exit::io)? {
-            keys.push(key);
+    let processes = members.processes().map(|(name, process)| (name.to_owned(), process.clone()));
+    tour.processes.send_replace(processes.collect());
+    Ok(tour.progress.borrow().clone())
+}
+
+/// Where the demo shows the cluster.
+enum Output {
+    Terminal { screen: Screen, address: String },
+    Plain { printed_tour_lines: usize },
+}
+
+impl Output {
+    fn open(plain: bool, console: &Console, members: &Members) -> Result<Self> {
+        let address = format!("console: {}", console.url);
+        if plain {
+            eprintln!("{address}\n{}", members.hints().join("\n"));
+            return Ok(Self::Plain { printed_tour_lines: 0 });
         }
-        for key in keys {
-            match key {
-                Key::Quit => return Ok(()),
-                Key::Select(index) => selected = index.min(members.len() - 1),
-                Key::Up => selected = selected.checked_sub(1).unwrap_or(members.len() - 1),
-                Key::Down => selected = (selected + 1) % members.len(),
-                Key::Kill => members.kill(selected),
-                Key::Pause => members.pause_or_continue(selected),
-                Key::Add => add_at = Some(Instant::now()),
-                Key::Restart => members.restart(selected)?,
-            }
-            next = Instant::now();
+        Ok(Self::Terminal { screen: Screen::open().map_err(Exit::io)?, address })
+    }
+
+    fn key(&mut self) -> Result<Option<Key>> {
+        match self {
+            Self::Terminal { screen, .. } => screen.key().map_err(Exit::io),
+            Self::Plain { .. } => Ok(None),
         }
-        console.running.send_replace(members.running_endpoints());
-        if watcher.token().is_some() && std::mem::take(&mut opens_browser) {
-            console.open_browser();
-        }
-        if let Some(token) = watcher.token()
-            && add_at.take_if(|at| *at <= Instant::now()).is_some()
-        {
-            members.add(token)?;
-            watcher.follow(&members.endpoints())?;
-        }
-        if Instant::now() >= next {
-            next = Instant::now() + every;
-            let sample = watcher.sample(members, selected);
-            history.record(&sample);
-            match &mut screen {
-                Some(screen) => {
-                    let mut lines = view::lines(&sample, history);
-                    lines[1].1 = format!(" {address}");
-                    if daemon::QUICK_BUILD_WARNING.is_some() {
-                        lines[0].1 += "   (not optimized, so it is slow)";
-                    }
-                    screen.draw(&lines).map_err(Exit::io)?;
+    }
+
+    fn show(&mut self, sample: &Sample, history: &History, tour: Option<&Progress>) -> Result<()> {
+        match self {
+            Self::Terminal { screen, address } => {
+                let tour = tour.map(|tour| tour.lines(sample.at)).unwrap_or_default();
+                let mut lines = view::lines(sample, history, tour);
+                lines[1].1 = format!(" {address}");
+                if daemon::QUICK_BUILD_WARNING.is_some() {
+                    lines[0].1 += "   (not optimized, so it is slow)";
                 }
-                None => print_text(&view::plain(&sample, history))?,
+                screen.draw(&lines).map_err(Exit::io)
+            }
+            Self::Plain { printed_tour_lines } => {
+                if let Some(tour) = tour {
+                    for line in tour.transcript().iter().skip(*printed_tour_lines) {
+                        print_text(&format!("{line}\n"))?;
+                        *printed_tour_lines += 1;
+                    }
+                    // The state would bury the lines of the tour. So it appears only afterwards, or to explain trouble.
+                    let has_crash =
+                        sample.rows.iter().any(|row| matches!(row.process, Process::Ended(_)));
+                    if let Some(error) = tour.stuck_for(PLAIN_OBSTACLE_AFTER, sample.at) {
+                        print_text(&format!("The tour waits: {error}\n"))?;
+                    } else if !tour.has_ended() && !has_crash {
+                        return Ok(());
+                    }
+                }
+                print_text(&view::plain(sample, history))
             }
         }
-        tokio::time::sleep(TICK).await;
     }
 }

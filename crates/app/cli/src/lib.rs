@@ -67,7 +67,7 @@ First steps:
   quorate put colour red           write a key; all etcd clients work, too
   quorate get colour               read the key
   quorate status                   see whether anything is wrong
-  quorate demo                     run five members, and stop one in their console
+  quorate demo                     watch five members survive a failure and undo a deletion
   quorate COMMAND --help           explain a command, with examples and all options
 
 Each variable of etcdctl also exists with the prefix QUORATE_, such as QUORATE_ENDPOINTS."

@@ -1,4 +1,4 @@
-//! The keyspace that fills and splits: creates it, writes its keys, and follows its ranges.
+//! The keyspace that fills and splits: creates it, writes its keys, and follows its ranges and all other keyspaces.
 
 use std::time::Duration;
 
@@ -17,10 +17,11 @@ const WRITE_PAUSE: Duration = Duration::from_millis(10);
 /// The time between two requests for the ranges.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Where the ranges of the keyspace are.
+/// Where the keyspaces are, and the ranges of the one that splits.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Map {
     pub(crate) nodes: Vec<pb::Node>,
+    pub(crate) keyspaces: Vec<pb::Keyspace>,
     /// The ranges that have keys, in key order.
     pub(crate) ranges: Vec<pb::Keyspace>,
 }
@@ -30,9 +31,31 @@ impl Map {
         self.ranges.iter().map(|range| range.size_bytes).sum()
     }
 
+    fn id_of(&self, name: &str) -> Option<u64> {
+        self.nodes.iter().find(|node| node.name == name).map(|node| node.id)
+    }
+
+    /// The locality of the node with this name. It explains why the only node of a zone has the most replicas.
+    pub(crate) fn locality_of(&self, name: &str) -> String {
+        let node = self.nodes.iter().find(|node| node.name == name);
+        node.map(|node| node.locality.join(",")).unwrap_or_default()
+    }
+
+    /// The number of keyspaces that the node with this name leads.
+    pub(crate) fn leaders_on(&self, name: &str) -> usize {
+        let id = self.id_of(name);
+        self.keyspaces.iter().filter(|keyspace| Some(keyspace.leader) == id).count()
+    }
+
+    /// The number of keyspaces in which the node with this name has a voter.
+    pub(crate) fn replicas_on(&self, name: &str) -> usize {
+        let Some(id) = self.id_of(name) else { return 0 };
+        self.keyspaces.iter().filter(|keyspace| keyspace.voters.contains(&id)).count()
+    }
+
     /// One character for each range, which shows the role of the node with this name.
     pub(crate) fn roles(&self, name: &str) -> String {
-        let id = self.nodes.iter().find(|node| node.name == name).map(|node| node.id);
+        let id = self.id_of(name);
         let role = |range: &pb::Keyspace| match id {
             Some(id) if range.leader == id => '●',
             Some(id) if range.voters.contains(&id) => '○',
@@ -70,10 +93,19 @@ async fn create(admin: &Client) {
         }),
         ..Default::default()
     };
-    // An attempt without a response may have succeeded.
-    while admin.keyspace_create(&request).await.is_err() && admin.keyspace(KEYSPACE).await.is_err()
-    {
+    while create_keyspace(admin, &request).await.is_err() {
         tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Succeeds if the keyspace exists afterwards, because an earlier attempt without a response may have created it.
+pub(super) async fn create_keyspace(
+    admin: &Client,
+    request: &pb::KeyspaceCreateRequest,
+) -> client::Result<()> {
+    match admin.keyspace_create(request).await {
+        Err(error) if admin.keyspace(&request.name).await.is_err() => Err(error),
+        _ => Ok(()),
     }
 }
 
@@ -103,5 +135,6 @@ async fn read_map(admin: &Client) -> client::Result<Map> {
     if ranges.len() > 1 {
         ranges.retain(|range| range.span.is_some());
     }
-    Ok(Map { nodes: admin.nodes(pb::NodeListRequest::default()).await?.nodes, ranges })
+    let nodes = admin.nodes(pb::NodeListRequest::default()).await?.nodes;
+    Ok(Map { nodes, keyspaces: admin.keyspaces().await?, ranges })
 }

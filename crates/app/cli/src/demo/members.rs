@@ -26,7 +26,7 @@ pub(crate) enum Process {
     Running,
     /// Stopped by SIGSTOP: its connections stay open, but it does not respond.
     Paused,
-    /// Killed by the user.
+    /// Killed by the user or by the tour.
     Killed,
     /// Ended unexpectedly, with the exit code and the last line of its log.
     Ended(String),
@@ -149,6 +149,16 @@ impl Members {
         self.dir.path().join(format!("{name}.log"))
     }
 
+    /// Creates a directory for backups, which all members share, and which ends with the demo.
+    ///
+    /// # Errors
+    /// If the directory cannot be created.
+    pub(crate) fn create_backup_dir(&self) -> Result<PathBuf> {
+        let dir = std::path::absolute(self.dir.path().join("backups")).map_err(Exit::io)?;
+        std::fs::create_dir(&dir).map_err(Exit::io)?;
+        Ok(dir)
+    }
+
     /// The number of members, including those that are not running.
     pub(crate) fn len(&self) -> usize {
         self.members.len()
@@ -167,13 +177,14 @@ impl Members {
             .collect()
     }
 
-    /// Commands that ask a running member for the service `web`.
-    pub(crate) fn discovery_hints(&self) -> Vec<String> {
+    /// Commands to try: two ask a running member for the service `web`, and one lists the keyspaces.
+    pub(crate) fn hints(&self) -> Vec<String> {
         let running = self.members.iter().find(|member| member.process == Process::Running);
         let Some(Member { ports, .. }) = running else { return Vec::new() };
         vec![
             format!("curl '{}/v1/health/service/web?passing'", url(ports.consul)),
             format!("dig @127.0.0.1 -p {} +short web.service.consul SRV", ports.dns),
+            format!("quorate --endpoints 127.0.0.1:{} keyspace list", ports.client),
         ]
     }
 

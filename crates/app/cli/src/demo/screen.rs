@@ -74,7 +74,7 @@ impl Screen {
             match kind {
                 LineKind::Plain => {}
                 LineKind::Title => queue!(self.out, SetAttribute(Attribute::Bold))?,
-                LineKind::Leader => queue!(self.out, SetForegroundColor(Color::Green))?,
+                LineKind::Good => queue!(self.out, SetForegroundColor(Color::Green))?,
                 LineKind::Problem => queue!(self.out, SetForegroundColor(Color::Red))?,
                 LineKind::Dimmed => queue!(self.out, SetAttribute(Attribute::Dim))?,
             }

@@ -49,7 +49,7 @@ pub(crate) struct Sample {
 pub(crate) enum LineKind {
     Plain,
     Title,
-    Leader,
+    Good,
     Problem,
     Dimmed,
 }
@@ -165,8 +165,9 @@ fn applied_max(sample: &Sample) -> u64 {
     applied.map(|status| status.raft_applied_index).max().unwrap_or(0)
 }
 
-/// Formats the whole screen.
-pub(crate) fn lines(sample: &Sample, history: &History) -> Vec<Line> {
+/// Formats the whole screen. The tour, the map and the keys come first, because they fit into a terminal of 24 lines.
+pub(crate) fn lines(sample: &Sample, history: &History, tour: Vec<Line>) -> Vec<Line> {
+    let blank = || (LineKind::Plain, String::new());
     let seconds = sample.running_for.as_secs();
     let title = format!(
         " quorate demo   {} members on loopback   {:02}:{:02}",
@@ -174,49 +175,37 @@ pub(crate) fn lines(sample: &Sample, history: &History) -> Vec<Line> {
         seconds / 60,
         seconds % 60
     );
-    let heading = format!(
-        "   {:<8} {:<9} {:<10} {:>5} {:>10} {:>6} {:>10}  {}",
-        "member", "process", "role", "term", "applied", "lag", "revision", "address"
-    );
-    let mut lines = vec![
-        (LineKind::Title, title),
-        (LineKind::Plain, String::new()),
-        (LineKind::Dimmed, heading),
-    ];
-    let newest = applied_max(sample);
-    for (index, (row, address)) in sample.rows.iter().zip(&sample.endpoints).enumerate() {
-        lines.push(member_line(index, row, address, sample.selected == index, newest));
-        if let Process::Ended(why) = &row.process {
-            lines.push((LineKind::Problem, format!("     {why}")));
-        }
-    }
-    let counts = format!(
-        "   writes  {:>6} /s  {}   {} written, {} rejected, {} unknown",
-        history.rate(),
-        sparkline(&history.rates),
-        sample.written,
-        sample.rejected,
-        sample.unknown
-    );
-    lines.extend([
-        (LineKind::Plain, String::new()),
-        (LineKind::Plain, counts),
-        (LineKind::Plain, String::new()),
-    ]);
-    lines.extend(map_lines(sample));
     let keys = format!(
         "   1-{} select   k kill -9   p pause   r restart   a add a member   q quit",
         sample.rows.len()
     );
-    let hint = format!(
-        "   quorate --endpoints {} get demo/ --prefix --limit 3",
-        sample.endpoints.join(",")
+    let mut lines = vec![(LineKind::Title, title), blank()];
+    lines.extend(tour);
+    lines.push(blank());
+    lines.extend(map_lines(sample, Some(sample.selected)));
+    lines.extend([blank(), (LineKind::Title, keys), blank()]);
+
+    let counts = format!(
+        "   keyspace default: {} writes/s, {} written, {} rejected, {} unknown  {}",
+        history.rate(),
+        sample.written,
+        sample.rejected,
+        sample.unknown,
+        sparkline(&history.rates)
     );
-    lines.extend([
-        (LineKind::Plain, String::new()),
-        (LineKind::Title, keys),
-        (LineKind::Dimmed, hint),
-    ]);
+    let heading = format!(
+        "     {:<6} {:<10} {:>5} {:>10} {:>6} {:>10}  {}",
+        "member", "role", "term", "applied", "lag", "revision", "address"
+    );
+    lines.extend([(LineKind::Plain, counts), (LineKind::Dimmed, heading)]);
+    let newest = applied_max(sample);
+    for (row, address) in sample.rows.iter().zip(&sample.endpoints) {
+        lines.push(member_line(row, address, newest));
+        if let Process::Ended(why) = &row.process {
+            lines.push((LineKind::Problem, format!("     {why}")));
+        }
+    }
+    lines.push(blank());
     lines.extend(sample.hints.iter().map(|hint| (LineKind::Dimmed, format!("   {hint}"))));
     // A small terminal cuts off the oldest ones.
     lines.extend(
@@ -225,25 +214,36 @@ pub(crate) fn lines(sample: &Sample, history: &History) -> Vec<Line> {
     lines
 }
 
-/// A picture with a line for each member, and a column for each range.
-fn map_lines(Sample { map, rows, .. }: &Sample) -> Vec<Line> {
-    let (count, size) = (map.ranges.len(), size(map.size_bytes()));
+/// A picture with a line for each member: its share of the keyspaces, and a column for each range of the one that splits.
+fn map_lines(Sample { map, rows, .. }: &Sample, selected: Option<usize>) -> Vec<Line> {
+    let count = map.ranges.len();
     let noun = if count == 1 { "range" } else { "ranges" };
-    let heading = format!(
-        "   keyspace {KEYSPACE}: {size} in {count} {noun}   ● leader  ○ follower  + arriving"
-    );
-    let line = |row: &Row| {
-        let kind = if row.status.is_some() { LineKind::Plain } else { LineKind::Problem };
-        let roles = String::from_iter(map.roles(&row.name).chars().flat_map(|role| [' ', role]));
-        (kind, format!("     {:<3}{roles}", row.name))
-    };
-    [(LineKind::Dimmed, heading)].into_iter().chain(rows.iter().map(line)).collect()
+    let keyspaces = format!("{} keyspaces", map.keyspaces.len());
+    let size = size(map.size_bytes());
+    let heading = format!("{keyspaces:>38}   keyspace {KEYSPACE}: {size} in {count} {noun}");
+    let legend = format!("{:>38}   ● leader  ○ follower  + arriving", "replicas leaders");
+    let mut lines = vec![(LineKind::Dimmed, heading), (LineKind::Dimmed, legend)];
+    for (index, row) in rows.iter().enumerate() {
+        let Row { name, process, status } = row;
+        let kind = if status.is_some() { LineKind::Plain } else { LineKind::Problem };
+        let mark = if selected == Some(index) { '>' } else { ' ' };
+        let process = process_text(process);
+        let locality = map.locality_of(name);
+        let replicas = map.replicas_on(name);
+        let leaders = map.leaders_on(name);
+        let roles = String::from_iter(map.roles(name).chars().flat_map(|role| [' ', role]));
+        lines.push((
+            kind,
+            format!(
+                " {mark} {name:<3}{locality:<7} {process:<7} {replicas:>8} {leaders:>7}  {roles}"
+            ),
+        ));
+    }
+    lines
 }
 
-fn member_line(index: usize, row: &Row, address: &str, selected: bool, newest: u64) -> Line {
-    let mark = if selected { ">" } else { " " };
-    let process = process_text(&row.process);
-    let mut text = format!(" {mark} {} {:<6} {process:<9} ", index + 1, row.name);
+fn member_line(row: &Row, address: &str, newest: u64) -> Line {
+    let mut text = format!("     {:<6} ", row.name);
     let kind = match &row.status {
         Some(status) => {
             let role = Role::of(status);
@@ -257,7 +257,7 @@ fn member_line(index: usize, row: &Row, address: &str, selected: bool, newest: u
                 status.header.map_or(0, |header| header.revision)
             );
             match role {
-                Role::Leader => LineKind::Leader,
+                Role::Leader => LineKind::Good,
                 Role::Leaderless => LineKind::Problem,
                 Role::Follower | Role::Learner => LineKind::Plain,
             }
@@ -309,13 +309,16 @@ pub(crate) fn plain(sample: &Sample, history: &History) -> String {
             (None, _) => writeln!(out, " role=no-reply"),
         };
     }
-    out.extend(map_lines(sample).into_iter().map(|(_, line)| line + "\n"));
+    out.extend(map_lines(sample, None).into_iter().map(|(_, line)| line + "\n"));
     out
 }
 
 #[cfg(test)]
 mod tests {
+    use proto::quorate::v1;
+
     use super::*;
+    use crate::demo::progress::Progress;
 
     fn status(member_id: u64, leader: u64, applied: u64) -> pb::StatusResponse {
         pb::StatusResponse {
@@ -363,16 +366,34 @@ mod tests {
     #[test]
     fn the_screen_shows_leader_lag_and_selection() {
         let at = Instant::now();
-        let lines = lines(&three(at), &History::new(at));
+        let lines = lines(&three(at), &History::new(at), Vec::new());
         let find = |name: &str| lines.iter().find(|(_, text)| text.contains(name)).unwrap();
         assert_eq!(lines[0].0, LineKind::Title);
         assert!(lines[0].1.contains("01:05"));
-        let (kind, leader) = find("1 n1");
-        assert_eq!(*kind, LineKind::Leader);
+        let (kind, leader) = find("n1     leader");
+        assert_eq!(*kind, LineKind::Good);
         assert!(leader.contains("leader") && leader.contains("50"), "{leader}");
-        assert!(find("2 n2").1.starts_with(" > 2 n2     paused"), "{}", find("2 n2").1);
-        let words: Vec<_> = find("3 n3").1.split_whitespace().collect();
-        assert_eq!(words[2..], ["running", "follower", "3", "48", "2", "9", "127.0.0.1:2"]);
+        assert!(find("n2").1.starts_with(" > n2         paused"), "{}", find("n2").1);
+        let words: Vec<_> = find("follower       3").1.split_whitespace().collect();
+        assert_eq!(words, ["n3", "follower", "3", "48", "2", "9", "127.0.0.1:2"]);
+    }
+
+    #[test]
+    fn the_tour_the_map_and_the_keys_fit_into_a_small_terminal() {
+        let at = Instant::now();
+        let mut sample = sample(at, vec![(Process::Running, None); 6], 0);
+        let keyspace = |leader| v1::Keyspace { leader, voters: vec![7, 8], ..Default::default() };
+        sample.map = Map {
+            nodes: vec![v1::Node { id: 7, name: "n1".into(), ..Default::default() }],
+            keyspaces: vec![keyspace(7), keyspace(8), keyspace(8)],
+            ranges: vec![keyspace(8), keyspace(7)],
+        };
+        let lines = lines(&sample, &History::new(at), Progress::default().lines(at));
+        let visible: Vec<_> = lines[..24].iter().map(|(_, text)| text.as_str()).collect();
+        for part in ["3. A deletion", "3 keyspaces", "running        3       1   ○ ●", "q quit"]
+        {
+            assert!(visible.iter().any(|line| line.contains(part)), "{part}: {visible:#?}");
+        }
     }
 
     #[test]

@@ -84,9 +84,9 @@ impl Watcher {
         Ok(())
     }
 
-    /// A new client of the initial members.
-    pub(crate) fn client(&self) -> Client {
-        Client::new(Config { request_timeout: WRITE_TIMEOUT, ..self.config.clone() })
+    /// The configuration for a further client of the initial members.
+    pub(crate) fn client_config(&self) -> Config {
+        Config { request_timeout: WRITE_TIMEOUT, ..self.config.clone() }
     }
 
     /// The token with which members join, once the cluster has created it.
@@ -118,7 +118,7 @@ impl Watcher {
             selected,
             rows,
             endpoints: members.endpoints(),
-            hints: members.discovery_hints(),
+            hints: members.hints(),
             map: self.map.borrow().clone(),
             written: self.counts.written.load(Ordering::Relaxed),
             rejected: self.counts.rejected.load(Ordering::Relaxed),

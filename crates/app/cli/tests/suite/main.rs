@@ -4,6 +4,7 @@
 
 mod bench;
 mod conventions;
+mod demo;
 mod restore;
 mod server;
 mod signals;

@@ -713,7 +713,7 @@ fn the_pages_show_clients_nodes_and_the_keys_beside_a_failed_range() {
 #[ignore = "ci: needs a browser"]
 fn the_visitor_of_the_demo_stops_starts_and_adds_nodes() {
     check((|| {
-        let mut demo = command("unused:1", "demo --nodes=3 --writers=0 --for=900s")?;
+        let mut demo = command("unused:1", "demo --no-tour --nodes=3 --writers=0 --for=900s")?;
         let directory = tempfile::tempdir()?;
         let mut demo = Running(
             demo.env("TMPDIR", directory.path())

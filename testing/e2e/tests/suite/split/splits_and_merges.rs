@@ -297,7 +297,7 @@ fn a_keyspace_grows_over_six_nodes_by_itself() {
 #[ignore = "ci: needs the server's binary"]
 fn the_demo_splits_its_keyspace_and_gives_ranges_to_a_new_member() {
     check((|| {
-        let mut demo = command("unused:1", "demo --writers=0 --add-after=5s --for=600s")?;
+        let mut demo = command("unused:1", "demo --no-tour --writers=0 --add-after=5s --for=600s")?;
         let mut demo = demo.stdout(std::process::Stdio::piped()).spawn()?;
         let lines = std::io::BufRead::lines(std::io::BufReader::new(
             demo.stdout.take().context("no pipe")?,
