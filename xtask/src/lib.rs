@@ -53,7 +53,7 @@ Checks and tests:
   differential [--requests N] [--seed S] [--users simple|jwt] [--ranges one|many|changing] [--split default] [--replay STEPS]
                                random requests to a real etcd and to Quorate; all responses are compared
   package                      packages the libraries, builds a store from them outside the repository, and kills it
-  readme [--quick]             runs the commands of the README and of getting started (--quick: no release, no tests)
+  readme [--quick]             runs the commands of the README, getting started and the tutorial (--quick: no release, no tests)
   macos                        checks that all crates compile for macOS, with the oldest supported Rust
   formats [--write | --release]
                                checks that stored and sent formats only grow; adds to their list (--help)

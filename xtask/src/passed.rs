@@ -13,12 +13,13 @@ use anyhow::{Context, Result};
 use crate::run::{program, target_dir};
 
 /// The pages that a test reads or executes.
-const TESTED_PAGES: [&str; 5] = [
+const TESTED_PAGES: [&str; 6] = [
     "README.md",
     "docs/getting-started.md",
     "docs/guides/runbooks.md",
     "docs/internals/post-mortems.md",
     "docs/lessons.md",
+    "docs/tutorial.md",
 ];
 
 /// The directories whose pages are part of their crates.

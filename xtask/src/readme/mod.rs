@@ -1,4 +1,4 @@
-//! `cargo xtask readme`: runs the commands of the README and of getting started as they are written, and compares their output.
+//! `cargo xtask readme`: runs the commands of the README, getting started and the tutorial as they are written, and compares their output.
 //!
 //! Each page runs in one shell and in an empty directory. Its `PATH` has only Rust, a C compiler, and some programs of each Unix
 //! system. The servers use the ports that the pages name, so these must be free. [`transcript`] explains how to write an example.
@@ -17,11 +17,11 @@ use anyhow::{Context, Result, ensure};
 use crate::run::{builder, program, root, target_dir};
 use shell::Shell;
 
-const PAGES: [&str; 2] = ["README.md", "docs/getting-started.md"];
+/// The tutorial uses the binary that getting started has installed.
+const PAGES: [&str; 3] = ["README.md", "docs/getting-started.md", "docs/tutorial.md"];
 
 /// The only programs that the commands and the quick tests find. Only macOS has `xcrun`, and only Linux the last two.
-const PROGRAMS: &str =
-    "cargo rustc rustdoc cc as ld ar xcrun bash sh env rm sleep touch setpriv timeout";
+const PROGRAMS: &str = "cargo rustc rustdoc cc as ld ar xcrun bash sh date env grep mkdir rm sleep touch setpriv timeout";
 
 /// The ports of the examples, which must not write into a store that already listens there.
 const PORTS: [u16; 10] = [2379, 2380, 2389, 3179, 3180, 3279, 3280, 3379, 3380, 7001];
@@ -42,22 +42,25 @@ pub(crate) enum Extent {
 
 /// Returns the number of commands that have run.
 pub(crate) fn run(extent: Extent) -> Result<usize> {
+    // The directory is inside the workspace, so cargo finds the manifest and the aliases.
+    let home = root().join("target/readme");
+    prepare(&home)?;
     let mut count = 0;
     for page in PAGES {
         wait_for_free_ports()?;
-        count += run_page(page, extent).context(page)?;
+        count += run_page(page, &home, extent).context(page)?;
     }
     println!("{count} commands work as they are written");
     Ok(count)
 }
 
-fn run_page(page: &str, extent: Extent) -> Result<usize> {
+fn run_page(page: &str, home: &Path, extent: Extent) -> Result<usize> {
     let examples = transcript::parse(&fs::read_to_string(root().join(page))?)?;
-    // The directory is inside the workspace, so cargo finds the manifest and the aliases.
-    let directory = root().join("target/readme");
-    let bin = directory.join("bin");
-    prepare(&directory, &bin)?;
-    let mut bash = builder("bash", &[]).env("PATH", &bin).env("CARGO_INSTALL_ROOT", &directory);
+    let directory = home.join(page.trim_end_matches(".md"));
+    fs::create_dir_all(&directory)?;
+    symlink(target_dir(), directory.join("target"))?;
+    let bin = home.join("bin");
+    let mut bash = builder("bash", &[]).env("PATH", &bin).env("CARGO_INSTALL_ROOT", home);
     bash = bash.env("WORKSPACE", root()).env("CARGO_TERM_COLOR", "never");
     let mut shell = Shell::start(bash.into_command(), &directory)?;
     let mut count = 0;
@@ -97,12 +100,13 @@ fn wait_for_free_ports() -> Result<()> {
     Ok(())
 }
 
-fn prepare(directory: &Path, bin: &Path) -> Result<()> {
-    if directory.exists() {
-        fs::remove_dir_all(directory)?;
+/// Empties the directory that all pages share, and fills its `bin`.
+fn prepare(home: &Path) -> Result<()> {
+    if home.exists() {
+        fs::remove_dir_all(home)?;
     }
-    fs::create_dir_all(bin)?;
-    symlink(target_dir(), directory.join("target"))?;
+    let bin = home.join("bin");
+    fs::create_dir_all(&bin)?;
     let path = std::env::var_os("PATH").unwrap_or_default();
     for name in PROGRAMS.split(' ') {
         let mut places = std::env::split_paths(&path).map(|directory| directory.join(name));

@@ -38,6 +38,7 @@ impl Shell {
                 bash.env_remove(name);
             }
         }
+        bash.env("RESULTS", directory);
         bash.current_dir(directory).stdin(Stdio::piped()).process_group(reaper.id().try_into()?);
         let bash = bash.spawn().context("cannot start bash")?;
         Ok(Self { reaper, bash, directory: directory.to_owned(), count: 0, has_server: false })
@@ -47,15 +48,17 @@ impl Shell {
         Ok(writeln!(self.bash.stdin.as_mut().context("the shell has no input")?, "{script}")?)
     }
 
-    /// Fails unless the command prints what the page shows, and then succeeds or keeps running as the page says.
+    /// Fails unless the command prints what the page shows, and then succeeds, fails or keeps running as the page says.
     pub(super) fn run(&mut self, example: &Example) -> Result<()> {
         self.count += 1;
         let number = self.count;
         let Example { command, expected } = example;
-        let files = format!("</dev/null >{number}.output 2>&1");
-        let report_status = format!("echo $? >{number}.status");
+        // An example may change the working directory.
+        let stem = format!("\"$RESULTS\"/{number}");
+        let files = format!("</dev/null >{stem}.output 2>&1");
+        let report_status = format!("echo $? >{stem}.status");
         if example.keeps_running() {
-            let start = format!("{{ sh -c 'echo $PPID' >{number}.pid; exec {command}\n}} {files}");
+            let start = format!("{{ sh -c 'echo $PPID' >{stem}.pid; exec {command}\n}} {files}");
             self.send(&format!("{{ {start} & wait $!; {report_status}; }} 2>/dev/null &"))?;
         } else {
             self.send(&format!("{{ {command}\n}} {files}; {report_status}"))?;
@@ -71,14 +74,16 @@ impl Shell {
             let output = read("output");
             let report = || format!("The page shows:\n{expected}\nThe output is:\n{output}");
             if status.ends_with('\n') {
-                let has_passed =
-                    status == "0\n" && !example.keeps_running() && example.accepts(&output);
+                let has_failed = status != "0\n";
+                let has_passed = has_failed == example.fails()
+                    && !example.keeps_running()
+                    && example.accepts(&output);
                 ensure!(has_passed, "it has ended with the status {status}{}", report());
                 return Ok(());
             }
             if example.keeps_running() && example.accepts(&output) {
                 if self.has_server {
-                    let command = format!("kill $(<{number}.pid) && wait $!");
+                    let command = format!("kill $(<{stem}.pid) && wait $!");
                     return self.run(&Example { command, expected: String::new() });
                 }
                 self.has_server = true;
@@ -121,6 +126,8 @@ mod tests {
         assert!(passes("kill -0 $(<3.pid) && ! kill -0 $(<4.pid)", "..."));
         assert!(!passes("echo red", "blue"));
         assert!(!passes("echo OK; false", "OK"));
+        assert!(passes("echo no; false # fails", "no") && !passes("echo no # fails", "no"));
+        assert!(passes("cd /", "") && passes("echo $PWD", "/"));
         assert!(!passes("true # until ctrl-c", "ready"));
         drop(shell);
         fs::remove_dir_all(directory).unwrap();

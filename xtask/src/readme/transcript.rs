@@ -4,6 +4,7 @@
 //! - `...` in the output stands for any text, also for several lines or none. Spaces and line breaks only separate words.
 //! - The lines in which cargo reports its progress are left out.
 //! - A command whose comment says `until ctrl-c` must keep running. Its output need only begin like that on the page.
+//! - A command whose comment begins with `fails` must fail. All others must succeed.
 //!
 //! The languages `rust` and `text` have no commands. Any other code block is an error, so that no command escapes the test.
 
@@ -23,6 +24,10 @@ pub(super) struct Example {
 impl Example {
     pub(super) fn keeps_running(&self) -> bool {
         self.command.split_once(" # ").is_some_and(|(_, comment)| comment.contains("until ctrl-c"))
+    }
+
+    pub(super) fn fails(&self) -> bool {
+        self.command.split_once(" # ").is_some_and(|(_, comment)| comment.starts_with("fails"))
     }
 
     pub(super) fn accepts(&self, output: &str) -> bool {

@@ -5,15 +5,17 @@ use std::path::{Path, PathBuf};
 use super::{built, repository};
 
 /// The files and directories that users read, or whose texts they see. Decisions and measurements describe the past.
-const PLACES: [&str; 9] = [
+const PLACES: [&str; 11] = [
     "README.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "crates",
+    "docs/concepts.md",
     "docs/getting-started.md",
     "docs/guides",
     "docs/internals",
     "docs/reference",
+    "docs/tutorial.md",
     "packaging",
 ];
 
