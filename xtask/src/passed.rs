@@ -20,6 +20,7 @@ const TESTED_PAGES: [&str; 6] = [
     "docs/guides/runbooks.md",
     "docs/internals/post-mortems.md",
     "docs/lessons.md",
+    "docs/tutorial.md",
 ];
 
 /// The directories whose pages are part of their crates.
