@@ -14,6 +14,7 @@ mod exit;
 #[doc(hidden)]
 pub mod fuzzing;
 mod help;
+mod manual;
 mod print;
 #[cfg(test)]
 mod tests;
@@ -289,14 +290,11 @@ fn run(cli: Cli) -> Result<()> {
 }
 
 fn write_manual(directory: &Path, global: &Global) -> Result<()> {
-    // The title of a page has room for only one line of the version.
-    let commands = command_line().version(server::VERSION);
-    let shown = directory.display().to_string();
-    std::fs::create_dir_all(directory)
-        .and_then(|()| clap_mangen::generate_to(commands, directory))
+    let shown = directory.display();
+    let count = manual::write(command_line(), directory)
         .map_err(|error| Exit::io(format!("{shown}: {error}")))?;
-    let text = format!("Wrote the manual pages to {shown}\n");
-    print::print_outcome(text, Object::default().with("directory", shown), global.style())
+    let text = format!("Wrote {count} manual pages to {shown}\n");
+    print::print_outcome(text, Object::default().with("pages", count), global.style())
 }
 
 /// Runs a command that sends requests to a cluster.

@@ -32,6 +32,8 @@ const DIFFERENCES: &[Difference] = &[
     ("invalid or inconsistent certificate policy", |_| true),
     // For Go, the identifier of the issuer's key is only a hint. The signature decides.
     ("unable to get local issuer", |chain| chain.iter().any(|one| one.mentions(AUTHORITY_KEY))),
+    // OpenSSL seeks no issuer for a certificate that has the name of its issuer.
+    ("self-signed", |chain| chain[..chain.len() - 1].iter().any(Certificate::is_self_issued)),
     // Go reads `keyUsage` only for authorities, and accepts `anyExtendedKeyUsage`.
     ("certificate purpose", |chain| {
         chain[0].mentions(KEY_USAGE) || chain.iter().any(|one| one.mentions(ANY_USAGE))

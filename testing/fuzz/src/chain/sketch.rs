@@ -37,6 +37,8 @@ pub(super) struct Certificate {
     pub(super) der: Vec<u8>,
     /// The tag and the content of each element that contains no others.
     pub(super) values: Vec<(u8, Vec<u8>)>,
+    /// The encoded fields of the signed part.
+    fields: Vec<Vec<u8>>,
 }
 
 /// Returns the certificates of a sketch.
@@ -68,16 +70,22 @@ impl Certificate {
             return Some(der(SEQUENCE, &[algorithm(), bits(key.public_key().as_ref())].concat()));
         }
         if depth < DEPTH_MAX && (tag == WRAPPER || tag & CONSTRUCTED != 0) {
-            let inner = std::iter::from_fn(|| self.encode(sketch, key, depth + 1));
-            return Some(der(
-                if tag == WRAPPER { 4 } else { tag },
-                &inner.flatten().collect::<Vec<_>>(),
-            ));
+            let inner = Vec::from_iter(std::iter::from_fn(|| self.encode(sketch, key, depth + 1)));
+            let encoded = der(if tag == WRAPPER { 4 } else { tag }, &inner.concat());
+            if depth == 0 {
+                self.fields = inner;
+            }
+            return Some(encoded);
         }
         let len = usize::from(*sketch.split_off_first()?);
         let content = sketch.split_off(..len)?;
         self.values.push((tag, content.to_vec()));
         Some(der(tag, content))
+    }
+
+    /// Whether its issuer and its subject, which is two fields later, have the same name. OpenSSL ignores the case.
+    pub(super) fn is_self_issued(&self) -> bool {
+        self.fields.windows(3).any(|fields| fields[0].eq_ignore_ascii_case(&fields[2]))
     }
 
     /// Whether it has this object identifier anywhere.
