@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use crate::run::{program, target_dir};
 
 /// The pages that a test reads or executes.
-const TESTED_PAGES: [&str; 6] = [
+const TESTED_PAGES: [&str; 7] = [
     "README.md",
     "docs/getting-started.md",
     "docs/guides/install.md",

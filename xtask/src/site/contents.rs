@@ -37,15 +37,16 @@ impl Contents {
         Self::new(&read(INDEX)?, &listing.lines().map(titled).collect::<Result<Vec<_>>>()?)
     }
 
-    /// Takes the links in the first column of each table. `pages` has the path and the title of each page that must be in the site.
+    /// Takes the links in the column `page` of each table. `pages` has the path and the title of each page that must be in the site.
     fn new(index: &str, pages: &[(String, String)]) -> Result<Self> {
-        let (mut entries, mut part) = (Vec::new(), "");
+        let (mut entries, mut part, mut lists_pages) = (Vec::new(), "", false);
         for line in index.lines() {
             if line.starts_with("##") {
                 part = line.trim_start_matches('#').trim();
             }
             let cell = line.strip_prefix('|').and_then(|row| row.split('|').next()).unwrap_or("");
-            for link in links(cell) {
+            lists_pages = cell.trim() == "page" || lists_pages && !cell.is_empty();
+            for link in links(if lists_pages { cell } else { "" }) {
                 let entry = |page: &str, title: &str, is_nested| Entry {
                     part: part.to_owned(),
                     title: title.to_owned(),
@@ -70,7 +71,7 @@ impl Contents {
             let count = contents.pages().filter(|listed| listed == page).count();
             ensure!(
                 count == 1,
-                "{page} must be in the first column of one table in {INDEX}, not of {count}"
+                "{page} must be in the column `page` of one table in {INDEX}, not of {count}"
             );
         }
         Ok(contents)
@@ -100,7 +101,8 @@ impl Contents {
 mod tests {
     use super::*;
 
-    const TABLES: &str = "[intro](a.md)\n## One\n| [A](a.md) | see [b](b.md) |\n### Two\n| [Notes](notes/README.md) | x |\n";
+    const TABLES: &str = "[intro](a.md)\n## One\n| page | x |\n| [A](a.md) | see [b](b.md) |\n\
+        ### Two\n| page | x |\n| [Notes](notes/README.md) | x |\n\n| other |\n| [b](b.md) |\n";
 
     fn pages(paths: &[&str]) -> Vec<(String, String)> {
         paths.iter().map(|path| (format!("docs/{path}"), "Title".to_owned())).collect()

@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 
 use self::contents::Contents;
 use crate::run::{program, read, recreate_dir, root, target_dir, tool, write};
-use crate::{lab_wasm, links, suite};
+use crate::{e2e, lab_wasm, links, suite};
 
 /// A link to the file of a lesson opens that lesson in the site's lab.
 const LESSONS: &str = "lab/page/lessons/";
@@ -30,7 +30,11 @@ pub(crate) fn check() -> Result<()> {
 
 /// Builds the site, and says how to open it.
 pub(crate) fn run() -> Result<()> {
-    let site = build(&suite::optimized_program("quorate-lab")?)?;
+    let lab = match std::env::var_os(e2e::LAB) {
+        Some(path) => path.into(),
+        None => suite::optimized_program("quorate-lab")?,
+    };
+    let site = build(&lab)?;
     println!("\nTo open it at http://127.0.0.1:8000/, run:");
     println!("  python3 -m http.server --bind 127.0.0.1 --directory {}", site.display());
     Ok(())
@@ -61,7 +65,9 @@ fn copy_sources(contents: &Contents, book: &Path) -> Result<()> {
     write(&book.join("theme/favicon.svg"), read("crates/frontend/server/console/icon.svg")?)?;
     let sources = book.join("src");
     write(&sources.join("SUMMARY.md"), contents.summary(page_path))?;
-    let mut attachments = BTreeSet::new();
+    // A page may also show a picture with HTML, to set its width.
+    let pictures = program("git", &["ls-files", "docs/*.png"]).output()?;
+    let mut attachments: BTreeSet<String> = pictures.lines().map(str::to_owned).collect();
     for page in contents.pages() {
         let text = with_site_links(page, &read(page)?, |file| {
             if contents.pages().any(|page| page == file) {
