@@ -154,8 +154,8 @@ pub enum Fatal {
     Corrupt,
     /// A peer has found that this node has lost what it had synced (N2). Even its keyspaces with one replica must not continue.
     #[error(
-        "the disk of this node has returned to an older state, so it lacks votes and acknowledged writes. Run `quorate node repair`. Without \
-         a quorum of other nodes, see \"A disk was rolled back\" in docs/guides/runbooks.md"
+        "the disk of this node was emptied or has returned to an older state, so it lacks votes and acknowledged writes. Run `quorate node \
+         repair`. Without a quorum of other nodes, see \"A disk was rolled back\" in docs/guides/runbooks.md"
     )]
     RolledBack,
     /// This release does not support the version of the cluster.

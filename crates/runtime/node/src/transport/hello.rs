@@ -71,6 +71,9 @@ pub(crate) struct Hello {
     /// For [`Purpose::Bootstrap`].
     #[prost(message, optional, tag = "14")]
     pub(crate) question: Option<Signed>,
+    /// The id of the called member's process, if the caller knows that member with another data directory.
+    #[prost(fixed64, optional, tag = "15")]
+    pub(crate) has_new_directory: Option<u64>,
 }
 
 /// The response to [`Hello`]. The connection is accepted if `refusal` is empty.

@@ -155,7 +155,7 @@ impl PeerListener {
                 bootstrap::respond(&self.own.links, hello, |question| self.admit(question)).await;
         } else if self.inbound.was_removed(from) {
             welcome.removed = true;
-        } else if hello.accused == Some(verifier.own.id) {
+        } else if verifier.is_accused_by(&hello) {
             verifier.set_rolled_back();
             welcome.refusal = "its disk was rolled back".to_owned();
         } else if verifier.urls(from).is_none() {

@@ -49,8 +49,9 @@ impl<D: Disk> Incarnations<D> {
         self.own
     }
 
-    pub(crate) fn has(&self, peer: NodeId, incarnation: u64) -> bool {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&peer) == Some(&incarnation)
+    /// The stored incarnation of a member.
+    pub(crate) fn of(&self, peer: NodeId) -> Option<u64> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).copied()
     }
 
     /// Whether a verified peer has the stored incarnation. Stores it if there is none, which blocks for a sync.

@@ -27,6 +27,7 @@ impl Member {
             cluster_id: self.cluster_id,
             from: self.verifier.own,
             accused: self.verifier.accused(to),
+            has_new_directory: self.verifier.with_new_directory(to),
             to: to.0,
             ..self.links.hello(purpose)
         }

@@ -126,6 +126,35 @@ fn an_initial_member_whose_disk_knows_no_peer_ends() -> Result<()> {
     start_and_expect_end(&mut cluster.servers[0])
 }
 
+/// With its usual options, the first node bootstraps a second cluster, whose clients would see no data and no problem.
+#[test]
+#[ignore = "ci: starts a cluster"]
+fn a_first_node_that_has_lost_its_disk_ends_and_is_repaired() -> Result<()> {
+    let mut cluster = e2e::cluster::Cluster::start(&e2e::tools::quorate()?, 1)?;
+    let first = cluster.endpoints();
+    let token = format!("--join-token={}", run(&first, "node token")?);
+    for name in ["m2", "m3"] {
+        cluster.join(cluster.joining_node(name, &[&token])?)?.wait_ready()?;
+    }
+    run(&first, "put key old")?;
+    eventually("three replicas", || run(&first, "node can-stop m1"))?;
+    let second = cluster.servers[1].settings.endpoint();
+    let node = &mut cluster.servers[0];
+    node.kill()?;
+    node.wipe()?;
+    start_and_expect_end(node)?;
+    start_and_expect_end(node)?;
+
+    let (directory, url) = (node.settings.data_dir.display(), node.settings.peer_url());
+    let repair = format!(
+        "node repair --name=m1 --data-dir={directory} --listen-peer-urls={url} --initial-advertise-peer-urls={url}"
+    );
+    eventually("the repair", || run(&second, &repair))?;
+    node.restart()?;
+    ensure!(eventually("the repaired node", || run(&first, "get key"))? == "key\nold");
+    Ok(())
+}
+
 /// The log of an idle node grows, so its position no longer shows the rollback.
 #[test]
 #[ignore = "night: starts a cluster"]
