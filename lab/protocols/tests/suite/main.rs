@@ -18,6 +18,7 @@ mod limits;
 mod lock;
 mod lost;
 mod multi_paxos;
+mod multi_raft;
 mod paxos;
 mod pbft;
 mod promises;
