@@ -74,8 +74,8 @@ pub(crate) enum Output {
     },
     /// The request was executed by the entry at this index.
     Done(u64),
-    /// A read returned the state after the entry at this index.
-    Read(u64),
+    /// A read returned the state after the entry at this index, and the last value in it.
+    Read(u64, Option<u64>),
     /// The request was refused, for this reason. It had no effect.
     Refused(String),
     /// Another leader's entry replaced the entry of the request, at this index.
@@ -90,6 +90,12 @@ pub(crate) struct StateMachine {
     /// The membership after that entry.
     pub(super) membership: Membership,
     pub(super) values: Vec<u64>,
+}
+
+impl StateMachine {
+    fn read(&self) -> Output {
+        Output::Read(self.applied.index.0, self.values.last().copied())
+    }
 }
 
 /// What replicas send to each other.
@@ -179,6 +185,8 @@ pub(crate) struct Settings {
     pre_vote: bool,
     check_quorum: bool,
     one_by_one: bool,
+    reads_locally: bool,
+    reads_unconfirmed: bool,
 }
 
 impl Settings {
@@ -193,6 +201,8 @@ impl Settings {
             pre_vote: setup.knob("pre_vote") == 1,
             check_quorum: setup.knob("check_quorum") == 1,
             one_by_one: setup.knob("one_by_one") == 1,
+            reads_locally: setup.has_variant("local-reads"),
+            reads_unconfirmed: setup.has_variant("unconfirmed-reads"),
         }
     }
 
@@ -370,6 +380,11 @@ impl Replica {
     /// Executes a client's request. A follower forwards it to the leader, or keeps it until there is one.
     fn execute(&mut self, now: Duration, id: RequestId, command: Command, out: &mut Out<'_, Self>) {
         let Some(core) = &mut self.core else { return };
+        let trusts_own_state =
+            self.settings.reads_locally || (self.settings.reads_unconfirmed && core.is_leader());
+        if command == Command::Read && trusts_own_state {
+            return out.reply(id, self.state.read());
+        }
         if !core.is_leader() {
             match core.leader() {
                 Some(leader) => out.send(node(leader), Packet::Forwarded(id, command)),
@@ -459,7 +474,7 @@ impl Replica {
         }
         let applied = self.state.applied.index;
         for (_, id) in self.reading.extract_if(.., |(index, _)| *index <= applied) {
-            out.reply(id, Output::Read(applied.0));
+            out.reply(id, self.state.read());
         }
         for request in ready.fetch {
             let entries = self.log(out.disk());

@@ -226,6 +226,16 @@ const VARIANTS: &[Variant] = &[
         "A leader answers reads before it has committed an entry of its own term (§8).",
         2_000,
     ),
+    Variant::new(
+        "local-reads",
+        "Each server answers reads from its own state, which may lag.",
+        200,
+    ),
+    Variant::new(
+        "unconfirmed-reads",
+        "A leader answers reads without asking a majority whether it still leads (§8).",
+        2_000,
+    ),
 ];
 
 const fn switch(name: &'static str, description: &'static str, default: u64) -> Knob {

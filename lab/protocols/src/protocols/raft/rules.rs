@@ -94,7 +94,7 @@ impl Memory {
                     )
                 });
             }
-            Effect::Reply { id: request, output: Output::Read(index) } => {
+            Effect::Reply { id: request, output: Output::Read(index, _) } => {
                 let at_least = self.reads.get(request).copied().unwrap_or_default();
                 verdict.require("fresh-reads", *index >= at_least.0, || {
                     format!(

@@ -19,7 +19,10 @@ impl fmt::Display for Output {
                 write!(f, "{}, entry {index} of term {term}", in_full(what))
             }
             Self::Done(index) => write!(f, "done, by entry {index}"),
-            Self::Read(index) => write!(f, "the state after entry {index}"),
+            Self::Read(index, None) => write!(f, "the state after entry {index}"),
+            Self::Read(index, Some(value)) => {
+                write!(f, "the state after entry {index}, with v{value}")
+            }
             Self::Refused(why) => write!(f, "refused: {why}"),
             Self::Overwritten(index) => {
                 write!(f, "not done: another leader has overwritten entry {index}")
