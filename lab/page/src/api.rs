@@ -1,6 +1,6 @@
 //! The API of the page: each method takes JSON and returns JSON. The server keeps no state between two requests.
 
-use crate::lesson::{Lesson, library};
+use crate::lesson::{self, Lesson, Task, TaskResult, library};
 use bytes::Bytes;
 use lab::check::{self, Found, Search};
 use lab::compare;
@@ -83,6 +83,22 @@ struct AttackRequest {
     stages: usize,
 }
 
+/// A run of a free play, and the task of its board.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PlayRequest {
+    run: Run,
+    task: Option<Task>,
+}
+
+#[derive(Serialize)]
+struct PlayResponse {
+    #[serde(flatten)]
+    run: RunResponse,
+    /// `None` while the task is open.
+    result: Option<TaskResult>,
+}
+
 /// The result of a run, with its complete setup, and the processes that take requests from clients.
 #[derive(Serialize)]
 struct RunResponse {
@@ -106,13 +122,8 @@ struct ProtocolResponse {
 pub(crate) fn handle(method: &str, body: &[u8]) -> Result<Response, ApiError> {
     match method {
         "protocols" => json(&registry::PROTOCOLS.iter().map(describe).collect::<Vec<_>>()),
-        "run" => {
-            let run: Run = read(body)?;
-            let subject = registry::find(&run.protocol)?;
-            let setup = subject.setup(&run.setup)?;
-            let clients = subject.clients(&setup);
-            json(&RunResponse { setup, clients, outcome: subject.run(&run, Detail::Trace)? })
-        }
+        "run" => json(&execute(&read(body)?)?),
+        "play" => json(&play(read(body)?)?),
         "generate" => {
             let request: ProtocolRequest = read(body)?;
             json(&registry::find(&request.protocol)?.generate(&request.setup)?)
@@ -163,6 +174,20 @@ pub(crate) fn handle(method: &str, body: &[u8]) -> Result<Response, ApiError> {
             record(lesson.ok_or(ApiError::Unknown)?.1)
         }
     }
+}
+
+fn execute(run: &Run) -> Result<RunResponse, ApiError> {
+    let subject = registry::find(&run.protocol)?;
+    let setup = subject.setup(&run.setup)?;
+    let clients = subject.clients(&setup);
+    Ok(RunResponse { setup, clients, outcome: subject.run(run, Detail::Trace)? })
+}
+
+fn play(PlayRequest { run, task }: PlayRequest) -> Result<PlayResponse, ApiError> {
+    task.as_ref().map_or(Ok(()), Task::check).map_err(ApiError::Lesson)?;
+    let run = execute(&run)?;
+    let result = task.and_then(|task| lesson::judge(&task, run.outcome.clone()));
+    Ok(PlayResponse { run, result })
 }
 
 fn record(text: &str) -> Result<Response, ApiError> {

@@ -16,10 +16,11 @@ const CONSOLE: &[Asset] = assets! { "../../../crates/frontend/server/":
 const LESSONS: &[Asset] = assets! { "../page/":
     "index.html" "lessons/app.js" "lessons/player.js" "lessons/remote.js" "lessons/scene.js" "lessons/stage.js" "lessons/style.css"
     "activities/adversary.js" "activities/failures.js" "activities/placement.js"
-    "play/moves.js" "play/session.js" "play/style.css" "play/tempo.js" "play/view.js"
+    "play/moves.js" "play/session.js" "play/style.css" "play/task.js" "play/tempo.js" "play/view.js"
     "pictures/board.js" "pictures/clients.js" "pictures/clocks.js" "pictures/ranges.js" "pictures/tables.js" "pictures/style.css"
     "run/api.js" "run/causes.js" "run/diagram.js" "run/diagram.css" "run/recording.js" "run/words.js"
     "run/engine.js" "run/wasm.js" "run/worker.js" "pictures/groups.js" "pictures/handles.js" "pictures/notes.js"
+    "pictures/file.js" "pictures/history.js"
 };
 
 /// The page with all controls, which needs the server or the WebAssembly module.

@@ -11,6 +11,7 @@ use crate::lesson::{Lesson, library};
 const MARKER: &str = ".quorate-lessons";
 const MODULE_PATH: &str = "run/lab.wasm";
 const MODULE_BYTES_MAX: u64 = 64 << 20;
+const LINK_BYTES_MAX: usize = 2_000;
 
 /// This crate, compiled by `cargo xtask lab-wasm`. With it, an export executes runs in the browser.
 #[derive(Debug)]
@@ -40,6 +41,30 @@ impl WasmModule {
     }
 }
 
+/// The address of the documentation, to which the pages of an export link.
+#[derive(Clone, Debug)]
+pub struct DocsLink(String);
+
+impl std::str::FromStr for DocsLink {
+    type Err = &'static str;
+
+    /// Accepts a URL that is relative to the directory of the export, or one with `http` or `https`.
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if !(1..=LINK_BYTES_MAX).contains(&text.len())
+            || text.contains(|c: char| c.is_whitespace() || c.is_control())
+        {
+            return Err("a link has 1 to 2000 bytes, and no spaces");
+        }
+        let head = text.split(['/', '?', '#']).next().unwrap_or_default().to_ascii_lowercase();
+        if head.contains(':') && !matches!(&*head, "http:" | "https:") {
+            return Err(
+                "a link is relative, such as ../index.html, or begins with http:// or https://",
+            );
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
 /// Writes the page, the lessons of the binary and the lessons `own` to a directory. Returns the names of all lessons.
 ///
 /// Without a module, the export has no free play, no adversary and no page with all controls.
@@ -50,6 +75,7 @@ pub fn export(
     directory: &Path,
     own: Vec<(String, Lesson)>,
     module: Option<&WasmModule>,
+    docs: Option<&DocsLink>,
 ) -> io::Result<Vec<String>> {
     let mut titles = library::titles();
     for (name, lesson) in &own {
@@ -92,12 +118,14 @@ pub fn export(
         write(&format!("recordings/{name}.json"), &serde_json::to_vec(&lesson)?)?;
     }
     assets::of_lessons().try_for_each(|(path, bytes)| write(path, bytes))?;
+    let engine = serde_json::json!(module.map(|_| "wasm"));
+    let docs = serde_json::json!(docs.map(|DocsLink(link)| link));
+    let settings = format!("export const ENGINE = {engine};\nexport const DOCS = {docs};\n");
+    write("run/engine.js", settings.as_bytes())?;
     if let Some(WasmModule(bytes)) = module {
         write(MODULE_PATH, bytes)?;
-        write("run/engine.js", b"export const ENGINE = \"wasm\";\n")?;
         assets::LAB.iter().try_for_each(|(path, bytes)| write(path, bytes))?;
     } else {
-        write("run/engine.js", b"export const ENGINE = null;\n")?;
         // An earlier export may have had a module.
         for path in assets::LAB.iter().map(|(path, _)| *path).chain([MODULE_PATH]) {
             let path = directory.join(path);
@@ -107,4 +135,21 @@ pub fn export(
         }
     }
     Ok(titles.into_iter().map(|(name, _)| name).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_is_relative_or_for_the_web() {
+        for link in ["../index.html", "/docs/a:b", "HTTPS://example.com/", "?a=b:c"] {
+            assert!(link.parse::<DocsLink>().is_ok(), "{link}");
+        }
+        for link in
+            ["", "javascript:alert(1)", "java\nscript:1", "http:x", "a b", &"a".repeat(2_001)]
+        {
+            assert!(link.parse::<DocsLink>().is_err(), "{link}");
+        }
+    }
 }

@@ -24,7 +24,7 @@ mod wasm;
 
 #[cfg(not(target_family = "wasm"))]
 pub use access::HostNames;
-pub use export::{WasmModule, export};
+pub use export::{DocsLink, WasmModule, export};
 #[cfg(not(target_family = "wasm"))]
 pub use server::serve;
 pub use trace::{TRACE_BYTES_MAX, Trace, TraceError};

@@ -3,8 +3,8 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use lab_page::WasmModule;
 use lab_page::lesson::{FILE_BYTES_MAX, Lesson};
+use lab_page::{DocsLink, WasmModule};
 
 use crate::exit::{Exit, Result};
 use crate::{json_line, print_text};
@@ -16,7 +16,7 @@ use crate::{json_line, print_text};
 pub(crate) struct LessonArgs {
     /// The lesson, in TOML
     file: PathBuf,
-    /// Print all events of this run instead, even if a caption is wrong
+    /// Print all events of this run instead, even if a caption is wrong. `solution:RUN` is its board with the solution of the task
     #[arg(long, value_name = "RUN")]
     events: Option<String>,
 }
@@ -24,7 +24,7 @@ pub(crate) struct LessonArgs {
 impl LessonArgs {
     pub(crate) fn run(self, json: bool) -> Result<()> {
         let Some(run) = self.events else {
-            let lesson = read(&self.file, Lesson::record)?;
+            let lesson = record(&self.file)?;
             return if json { json_line(&lesson) } else { print_text(&lesson.to_string()) };
         };
         let lines = read(&self.file, |text| Lesson::events(text, &run))?;
@@ -42,15 +42,15 @@ pub(crate) struct ExportArgs {
     /// Add the lab as WebAssembly, for the free play, the adversary and all controls. `cargo xtask lab-wasm` builds the file
     #[arg(long, value_name = "FILE")]
     wasm: Option<PathBuf>,
+    /// Show a link "Documentation" to this address, which is absolute, or relative to the directory
+    #[arg(long, value_name = "URL")]
+    docs: Option<DocsLink>,
 }
 
 impl ExportArgs {
     pub(crate) fn run(self, json: bool) -> Result<()> {
         let named = |path: &PathBuf| {
-            Ok((
-                path.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
-                read(path, Lesson::record)?,
-            ))
+            Ok((path.file_stem().unwrap_or_default().to_string_lossy().into_owned(), record(path)?))
         };
         let own = self.lesson.iter().map(named).collect::<Result<Vec<_>>>()?;
         let open = |path: &Path| {
@@ -58,7 +58,7 @@ impl ExportArgs {
         };
         let module = self.wasm.as_deref().map(open).transpose()?;
         let directory = self.directory.display();
-        let names = lab_page::export(&self.directory, own, module.as_ref())
+        let names = lab_page::export(&self.directory, own, module.as_ref(), self.docs.as_ref())
             .map_err(|error| Exit::io(format!("{directory}: {error}")))?;
         if json {
             return json_line(&names);
@@ -73,6 +73,15 @@ impl ExportArgs {
             names.len()
         ))
     }
+}
+
+/// Records a lesson, and prints its warnings.
+fn record(path: &Path) -> Result<Lesson> {
+    let lesson = read(path, Lesson::record)?;
+    for warning in lesson.warnings() {
+        eprintln!("Warning: {}: {warning}", path.display());
+    }
+    Ok(lesson)
 }
 
 fn read<T>(path: &Path, parse: impl FnOnce(&str) -> std::result::Result<T, String>) -> Result<T> {

@@ -6,6 +6,7 @@
 
 import { ask, askText } from "../run/api.js";
 import { openDiagram } from "../run/diagram.js";
+import { DOCS } from "../run/engine.js";
 import { actions, cut, fork, link, selectNode } from "./actions.js";
 import { keepAddress, recall, remember } from "./address.js";
 import { attack } from "./adversary.js";
@@ -167,6 +168,8 @@ async function begin() {
   document.body.dataset.ready = "yes";
   requestAnimationFrame(frame);
 }
+
+if (DOCS) Object.assign(byId("docs"), { href: DOCS, hidden: false });
 
 // For the browser tests, and for the console.
 window.lab = Object.assign(app, { load, seek });

@@ -2,7 +2,7 @@
 
 import { html, render, useEffect, useRef, useState } from "../console/parts/html.js";
 import { ask } from "../run/api.js";
-import { ENGINE } from "../run/engine.js";
+import { DOCS, ENGINE } from "../run/engine.js";
 import { Player, stepsOf } from "./player.js";
 
 // The server refuses smaller files, too, and names its limit.
@@ -56,9 +56,12 @@ function App({ lessons }) {
   const list = () => menu.current.showModal();
   return html`<header class="top">
       <span class="brand"><img src="console/icon.svg" alt="" />Quorate</span>
-      <div class="tools"><button id="list" aria-haspopup="dialog" onClick=${list}>Lessons</button>${ENGINE && html`<a id="lab" href="lab.html">Open the lab</a>`}</div>
+      <div class="tools"><button id="list" aria-haspopup="dialog" onClick=${list}>Lessons</button>${ENGINE && html`<a id="lab" href="lab.html">Open the lab</a>`}
+        ${DOCS && html`<a id="docs" href=${DOCS}>Documentation</a>`}</div>
     </header>
     ${error && html`<pre class="notice bad" role="alert">${error}</pre>`}
+    ${shown?.name === null && shown.lesson.warnings.length > 0 && html`<details class="notice warn" id="warnings">
+      <summary>Warnings for the author: ${shown.lesson.warnings.length}</summary><ul>${shown.lesson.warnings.map((one) => html`<li>${one}</li>`)}</ul></details>`}
     ${shown && html`<${Player} ...${shown} isFirstLesson=${at === 0}
       preceding=${lessons[at - 1]?.[0]} following=${at < 0 ? null : lessons[at + 1]?.[0]} onList=${list} />`}
     <dialog ref=${menu} class="menu" aria-label="Lessons"><form method="dialog">

@@ -21,32 +21,40 @@ const marked = (text) => text.split("*").map((part, nth) => (nth % 2 ? html`<dfn
 
 // The captions of a lesson, and one for its free play.
 export function stepsOf({ captions, play }) {
-  return play ? [...captions, { button: "Free play", text: play.text, terms: {}, show: [], activity: "play" }] : captions;
+  return play ? [...captions, { button: "Free play", text: "", terms: {}, show: [], activity: "play" }] : captions;
 }
 
-// `answer` is null if a presenter has continued without one.
-function Verdict({ ask, answer }) {
-  if (answer === ask.correct) return html`<b class="good">Right. </b>`;
-  return html`<b class=${answer === null ? "" : "warn"}>The answer is “${ask.correct}”. </b>`;
+// The question stays above the text that answers it. `answer` is undefined if the reader has continued without one.
+function Question({ ask: { question, correct }, answer }) {
+  return html`<p class="question">${marked(question)} <span class="given">
+    ${answer === correct ? html`<b class="badge good">Right: ${correct}</b>` : html`
+      ${answer !== undefined && html`<b class="badge bad">You said: ${answer}</b> `}<b class="badge good">The answer: ${correct}</b>`}</span></p>`;
 }
 
 function Caption({ caption: { ask, text, terms }, phase, answer, lesson, isLast }) {
   const isAsking = phase === "asking";
-  return html`<p class="text">${answer !== undefined && html`<${Verdict} ask=${ask} answer=${answer} />`}${marked(isAsking ? ask.question : text)}</p>
-    <p class="terms">${Object.entries(isAsking ? ask.terms : terms).map(([term, meaning]) => html`<span><dfn>${term}</dfn>: ${meaning}</span>`)}</p>
+  return html`${ask && !isAsking && html`<${Question} ask=${ask} answer=${answer} />`}
+    <p class="text">${marked(isAsking ? ask.question : text)}</p>
+    <p class="terms">${Object.entries(isAsking ? ask.terms : { ...ask?.terms, ...terms }).map(([term, meaning]) => html`<span><dfn>${term}</dfn>: ${meaning}</span>`)}</p>
     ${!isAsking && isLast && html`<p class="summary notice good">${marked(lesson.summary)}</p><${Sources} lesson=${lesson} />`}`;
 }
 
 // The reader's position in a lesson, and the ways to change it.
 function usePosition(steps, { first, preceding, following, isFirstLesson, onList }) {
   const firstPhase = first === 0 ? "playing" : "told";
-  const [{ at, phase, answer }, set] = useState({ at: first, phase: steps[first].ask ? "asking" : firstPhase });
-  const play = (to, given) => set({ at: to, answer: given, phase: steps[to].activity ? "told" : "playing" });
-  const finish = () => set({ at, answer, phase: "told" });
+  const [{ at, phase }, set] = useState({ at: first, phase: steps[first].ask ? "asking" : firstPhase });
+  // The reader's answer for each caption, which stays when the reader comes back.
+  const [answers, setAnswers] = useState({});
+  const play = (to) => set({ at: to, phase: steps[to].activity ? "told" : "playing" });
+  const give = (answer) => {
+    setAnswers({ ...answers, [at]: answer });
+    play(at);
+  };
+  const finish = () => set({ at, phase: "told" });
   // The first caption plays by itself, so the reader need not skip it.
   const canSkip = phase === "playing" && at > 0;
   const forward = () => {
-    if (phase === "asking") play(at, null);
+    if (phase === "asking") give(undefined);
     else if (canSkip) finish();
     else if (steps[at + 1]?.ask) set({ at: at + 1, phase: "asking" });
     else if (steps[at + 1]) play(at + 1);
@@ -62,14 +70,14 @@ function usePosition(steps, { first, preceding, following, isFirstLesson, onList
     const timer = setTimeout(() => play(0), REST_MS);
     return () => clearTimeout(timer);
   }, [at, phase]);
-  return { at, phase, answer, canSkip, play, finish, forward, back };
+  return { at, phase, answer: answers[at], canSkip, play, give, finish, forward, back };
 }
 
 // `name` is null for a lesson from a file. `preceding` and `following` are the names of the lessons around it.
 export function Player(props) {
   const { name, lesson, following } = props;
   const steps = stepsOf(lesson);
-  const { at, phase, answer, canSkip, play, finish, forward, back } = usePosition(steps, props);
+  const { at, phase, answer, canSkip, play, give, finish, forward, back } = usePosition(steps, props);
   const caption = steps[at];
   const main = useRef();
   useRemote({ forward, back });
@@ -101,10 +109,10 @@ export function Player(props) {
       <div aria-live="polite"><${Caption} ...${{ caption, phase, answer, lesson }} isLast=${at === lesson.captions.length - 1} /></div>
       <div class="controls">
         ${at > 0 && html`<button id="back" onClick=${back}>Back</button>`}
-        ${(at > 0 || !props.isFirstLesson) && phase !== "asking" && !caption.activity && html`<button id="again" onClick=${() => play(at, answer)}>Again</button>`}
+        ${(at > 0 || !props.isFirstLesson) && phase !== "asking" && !caption.activity && html`<button id="again" onClick=${() => play(at)}>Again</button>`}
         ${phase === "asking"
           ? html`<div class="controls answers" tabindex="-1" role="group" aria-label="Answers">
-              ${caption.ask.answers.map((one) => html`<button class="answer" onClick=${() => play(at, one)}>${one}</button>`)}</div>`
+              ${caption.ask.answers.map((one) => html`<button class="answer" onClick=${() => give(one)}>${one}</button>`)}</div>`
           : html`<button id="next" class=${canSkip ? "" : "primary"} onClick=${forward}>${label}</button>`}
       </div>
     </div>

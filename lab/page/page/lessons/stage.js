@@ -4,6 +4,8 @@ import { html, useLayoutEffect, useState } from "../console/parts/html.js";
 import { Board } from "../pictures/board.js";
 import { Account, Clients, Latencies, Members, Writes } from "../pictures/clients.js";
 import { Clocks } from "../pictures/clocks.js";
+import { File } from "../pictures/file.js";
+import { History } from "../pictures/history.js";
 import { RunNote } from "../pictures/notes.js";
 import { Ranges, Regions, Revisions } from "../pictures/ranges.js";
 import { Heard, Keys, Logs, Promises } from "../pictures/tables.js";
@@ -14,7 +16,7 @@ import { ENGINE } from "../run/engine.js";
 export const PICTURES = {
   board: Board, logs: Logs, heard: Heard, promises: Promises, clocks: Clocks, members: Members,
   clients: Clients, writes: Writes, account: Account, ranges: Ranges, regions: Regions, revisions: Revisions,
-  latencies: Latencies, keys: Keys,
+  latencies: Latencies, keys: Keys, history: History, file: File,
 };
 
 // `onNode(name)` returns what a click on that server does, if anything.

@@ -15,6 +15,7 @@ const BASELINE = 4;
 
 // A few plain words for a message: a pattern of its text, and the words.
 const LABELS = [
+  [/^Acquire.*/, "lock, please"], [/^Contents #\d+: (\d+).*/, "file has $1"], [/^Write (#\d+): (\d+).*/, "write $2 with $1"], [/^(Granted|Release|Read|Refused) (#\d+).*/, "$1 $2"],
   [/^(Request|Pre)Vote.*granted/, "yes"], [/^(Request|Pre)Vote.*refused/, "no"], [/^(Request|Pre)Vote.*/, "vote for me?"],
   [/^AppendEntries.*success.*/, "got it"], [/^AppendEntries.*no match.*/, "gap"], [/^AppendEntries.*: (v\d+).*/, "$1"], [/^AppendEntries.*/, "copy"],
   [/^Promise [\d.]+, accepted (v\d+).*/, "yes, I have $1"], [/^Accept \d+: (\S+).*/, "accept $1"],

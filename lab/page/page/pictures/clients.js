@@ -1,7 +1,7 @@
 // What clients see: their requests, what these have cost, and whether the answers were true.
 
 import { html } from "../console/parts/html.js";
-import { cellLines, duration, leads, nodeName } from "../run/words.js";
+import { cellLines, duration, leads, nodeName, rangeRequest } from "../run/words.js";
 
 const REQUESTS_MAX = 3;
 
@@ -18,11 +18,20 @@ function isOverwritten({ op, value, answered }, nodes) {
   return op === "write" && nodes.some(({ view }) => view.log.some(isOther));
 }
 
+// The value of a request, and the words for the request.
+function subject({ op, value, node }, protocol) {
+  const at = `at ${nodeName(node)}`;
+  if (protocol === "multi-raft" && op !== "write") return [null, rangeRequest(op, value, node)];
+  if (protocol === "lock") return [null, `add ${value} ${at}`];
+  const name = op === "write" ? `${protocol === "multi-raft" ? "key " : "v"}${value}` : value;
+  return [name, `${op} ${name} ${at}`];
+}
+
 export function Clients({ requests, nodes, run, named }) {
   const item = (request) => {
     const [kind, words] = isOverwritten(request, nodes) ? ["bad", "confirmed, and LOST"] : outcome(request);
-    const value = request.op === "write" ? `${run.protocol === "multi-raft" ? "key " : "v"}${request.value}` : request.value;
-    return html`<li class="notice ${kind} ${value && named(value)}">${request.op} ${value} at ${nodeName(request.node)}: <b>${words}</b></li>`;
+    const [name, what] = subject(request, run.protocol);
+    return html`<li class="notice ${kind} ${name ? named(name) : ""}">${what}: <b>${words}</b></li>`;
   };
   return html`<ul class="clients" aria-label="Requests of clients">${requests.slice(-REQUESTS_MAX).map(item)}</ul>`;
 }

@@ -27,16 +27,23 @@ function placesOf(count) {
 
 const tone = (range) => ({ "--hue": String(hue(range.group)) });
 
+// A spare server is not shown before it joins. Spare servers have the highest numbers.
+export const memberCount = (nodes) => nodes.findLastIndex(({ view }) => view.role !== "spare") + 1;
+
 function Card({ frame: { status, view }, name, place, ranges, named, onClick }) {
+  const replicas = view.replicas ?? [];
+  const scale = Math.min(1, (CARD.width - 6) / (replicas.length * (TILE + 6)));
   const tile = (replica, nth) => {
     const range = ranges.find(({ id }) => id === replica.range);
-    const x = (nth - (view.replicas.length - 1) / 2) * (TILE + 6);
-    return html`<g class="replica ${range.leader ? replica.role : "leaderless"} ${range.isNamed}" style=${tone(range)} transform="translate(${x} 12)">
+    const x = (nth - (replicas.length - 1) / 2) * (TILE + 6) * scale;
+    return html`<g class="replica ${range.leader ? replica.role : "leaderless"} ${range.isNamed}" style=${tone(range)} transform="translate(${x} 12) scale(${scale})">
       <rect x=${-TILE / 2} y=${-TILE / 2} width=${TILE} height=${TILE} rx=${range.leader ? 5 : TILE / 2} /><text y="5">${range.id}</text></g>`;
   };
+  const keys = view.fields.find((field) => field.name === "stores")?.value.match(/\d+/g)?.length ?? 0;
+  const note = { down: "crashed", paused: "stalled" }[status] ?? html`<tspan class="stores">${keys} ${keys === 1 ? "key" : "keys"}</tspan>`;
   return html`<g class="host ${status} ${named(name)} ${onClick ? "target" : ""}" data-name=${name} transform="translate(${place.x} ${place.y})" onClick=${onClick}>
     <rect x=${-CARD.width / 2} y=${-CARD.height / 2} ...${CARD} />
-    <text y="-13">${name} ${{ down: "crashed", paused: "stalled" }[status]}</text>${view.replicas?.map(tile)}</g>`;
+    <text y="-13">${name} ${note}</text>${replicas.map(tile)}</g>`;
 }
 
 const WORDS = { success: "got it", granted: "yes", refused: "no" };
@@ -62,7 +69,8 @@ function Batch({ message, places, ranges, us, hasLabel }) {
 }
 
 // `ranges` have the form of the console's map.
-export function Groups({ nodes, ranges, cut, flying, us, named, onNode, handles }) {
+export function Groups({ nodes: all, ranges, cut, flying, us, named, onNode, handles }) {
+  const nodes = all.slice(0, memberCount(all));
   const places = placesOf(nodes.length);
   const links = places.flatMap((a, from) => places.slice(0, from).map((b, to) =>
     html`<line x1=${a.x} y1=${a.y} x2=${b.x} y2=${b.y} class=${isCut(cut, from, to) ? "cut" : ""} />`));
@@ -73,5 +81,5 @@ export function Groups({ nodes, ranges, cut, flying, us, named, onNode, handles 
   return html`<div class="board"><svg viewBox="0 0 ${WIDTH} ${HEIGHT}" role=${handles ? "group" : "img"} aria-label=${description}>
     <g>${links}</g><g>${nodes.map(card)}</g>
     ${handles && html`<${Handles} ...${handles} places=${places} shape=${CARD} cut=${cut} />`}
-    <g>${flying.filter(({ from, to }) => from !== to).map(batch)}</g></svg></div>`;
+    <g>${flying.filter(({ from, to }) => from !== to && places[from] && places[to]).map(batch)}</g></svg></div>`;
 }

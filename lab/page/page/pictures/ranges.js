@@ -7,21 +7,26 @@ import { Figure } from "./clients.js";
 import { Groups } from "./groups.js";
 import { Entry } from "./tables.js";
 
-const groupOf = (range) => ({ A: 0, B: 1, C: 2 })[range] ?? 3;
+const groupOf = (range) => ({ A: 0, B: 1, C: 2, D: 3, E: 4, F: 5 })[range] ?? 3;
 const EMPTY = { voters: [], learners: [], joining: [], leaving: [] };
+
+// The ranges of which any server has a replica, in the form of the console's map.
+export function rangesOf({ nodes, named }) {
+  const replicas = nodes.flatMap(({ view }, node) => (view.replicas ?? []).map((replica) => ({ ...replica, node: nodeName(node) })));
+  return [...Map.groupBy(replicas, ({ range }) => range)].sort().map(([id, all]) => {
+    const on = (...roles) => all.filter(({ role }) => roles.includes(role)).map(({ node }) => node);
+    const { keys } = all.find(({ role }) => role === "leader") ?? all[0];
+    return {
+      ...EMPTY, id, keys, label: id, title: keys ? `${id}: ${keys}` : id, group: groupOf(id), isNamed: named(id === "sequencer" ? id : `range ${id}`),
+      leader: on("leader")[0], voters: on("leader", "follower"), learners: on("learner"),
+    };
+  });
+}
 
 // The recording of the store has no messages, so it uses the map. A run of Multi-Raft uses a board.
 export function Ranges(props) {
   const { nodes, run, named } = props;
-  const replicas = nodes.flatMap(({ view }, node) => (view.replicas ?? []).map((replica) => ({ ...replica, node: nodeName(node) })));
-  const ranges = [...Map.groupBy(replicas, ({ range }) => range)].sort().map(([id, all]) => {
-    const on = (...roles) => all.filter(({ role }) => roles.includes(role)).map(({ node }) => node);
-    const { keys } = all.find(({ role }) => role === "leader") ?? all[0];
-    return {
-      ...EMPTY, id, label: id, title: keys ? `${id}: ${keys}` : id, group: groupOf(id), isNamed: named(id === "sequencer" ? id : `range ${id}`),
-      leader: on("leader")[0], voters: on("leader", "follower"), learners: on("learner"),
-    };
-  });
+  const ranges = rangesOf(props);
   const cards = nodes.flatMap(({ status, view }, node) => {
     const [id, isDown] = [nodeName(node), status === "down"];
     // A node that has not joined yet is down, and has no replicas.

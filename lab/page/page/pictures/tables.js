@@ -4,6 +4,7 @@ import { html } from "../console/parts/html.js";
 import { hue } from "../console/parts/map.js";
 import { cellLines, nodeName } from "../run/words.js";
 import { label, signatures } from "./board.js";
+import { memberCount } from "./groups.js";
 
 // The table of logs shows the last indexes.
 const [INDEXES_MIN, INDEXES_MAX] = [4, 8];
@@ -92,9 +93,9 @@ export function Keys(props) {
   for (const { node, said = [] } of props.past) {
     for (const line of said) {
       const [, key, entry, range] = /^applies (key \d+) in (entry \d+) of range (\w)/.exec(line) ?? [];
-      if (key) stored[node].set(key, html`<${Entry} tone=${"ABC".indexOf(range)} note=${entry} look=${props.named(entry)}>range ${range}<//>`);
+      if (key) stored[node].set(key, html`<${Entry} tone=${"ABCDEF".indexOf(range)} note=${entry} look=${props.named(entry)}>range ${range}<//>`);
     }
   }
-  const keys = [...new Set(props.requests.map(({ value }) => `key ${value}`))].slice(-INDEXES_MIN);
-  return html`<${Table} ...${props} corner="stores" heads=${keys} cells=${(_, node) => keys.map((key) => stored[node].get(key))} />`;
+  const keys = [...new Set(props.requests.filter(({ op }) => op === "write").map(({ value }) => `key ${value}`))].slice(-INDEXES_MIN);
+  return html`<${Table} ...${props} nodes=${props.nodes.slice(0, memberCount(props.nodes))} corner="stores" heads=${keys} cells=${(_, node) => keys.map((key) => stored[node].get(key))} />`;
 }

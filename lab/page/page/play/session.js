@@ -14,8 +14,10 @@ const EVENTS_MAX = 20_000;
 const TIME_US_MAX = 24 * 3600 * 1e6;
 const PENDING_MAX = 16;
 
+const avoidsMotion = () => matchMedia("(prefers-reduced-motion)").matches;
+
 export class Session {
-  // A move is `{ before, after, acts }`, with the moments around its acts.
+  // A move is `{ before, after, acts }`, with the moments around its acts. Those of the solution have `isSolution`.
   moves = [];
   scene = null;
   moment = { k: 0, us: 0 };
@@ -43,7 +45,18 @@ export class Session {
       // For example, generals retreat if no order arrives in time.
       const decidesAlone = recording.events.slice(this.start.k).some(({ now }) => now?.view.decided);
       this.mode = decidesAlone ? "ready" : "running";
-      if (matchMedia("(prefers-reduced-motion)").matches) this.mode = "paused";
+      if (avoidsMotion()) this.mode = "paused";
+    });
+  }
+
+  // Replaces the reader's moves by those of the solution, and plays them from the start.
+  showSolution() {
+    this.#enqueue(async () => {
+      const { moves, end } = this.board.solution;
+      const move = ({ act, k }) => ({ before: { k, us: act.when.us }, after: { k: k + 1, us: act.when.us }, acts: [act], isSolution: true });
+      await this.#execute(moves.map(move), end.k);
+      this.moment = avoidsMotion() ? end : this.start;
+      this.mode = avoidsMotion() ? "paused" : "running";
     });
   }
 
@@ -104,13 +117,29 @@ export class Session {
     if (this.#needsEvents) {
       this.#enqueue(() => this.#extend());
     } else if (!this.isAtEnd) {
-      this.moment = this.tempo.after(this.moment, ms);
+      const next = this.tempo.after(this.moment, ms);
+      // The reader should see the moment that decides the task.
+      const stop = this.showsSolution ? this.board.solution.end.k : this.scene.recorded.result?.k;
+      if (this.moment.k < stop && stop <= next.k) this.#pauseAt(stop);
+      else this.moment = next;
       this.onChange();
     }
   }
 
   get pastMoves() {
     return this.moves.filter(({ after }) => after.k <= this.moment.k);
+  }
+
+  // Whether all moves are those of the solution, and none is missing.
+  get showsSolution() {
+    return this.moves.length === this.board.solution?.moves.length && this.moves.every(({ isSolution }) => isSolution);
+  }
+
+  // The end of the task, or null while it is open. The lab finds it, and gives a `dead_end` if the task has become impossible.
+  get result() {
+    const { result } = this.scene.recorded;
+    if (result && result.k <= this.moment.k) return result;
+    return this.ending ? { dead_end: "The run has ended before the goal." } : null;
   }
 
   get isAtEnd() {
@@ -152,7 +181,7 @@ export class Session {
     const run = structuredClone(this.board.run);
     run.script.acts.push(...moves.flatMap(({ acts }) => acts));
     run.script.end = { events: k + AHEAD_EVENTS, at_us: TIME_US_MAX };
-    const outcome = await ask("run", run);
+    const outcome = await ask("play", { run, task: this.board.task });
     this.moves = moves;
     this.scene = new Scene({ ...this.recorded, ...outcome, run });
     this.tempo = new Tempo(this.scene);

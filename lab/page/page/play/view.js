@@ -2,9 +2,12 @@
 
 import { html, useLayoutEffect, useReducer, useState } from "../console/parts/html.js";
 import { PICTURES, RunTools } from "../lessons/stage.js";
+import { memberCount } from "../pictures/groups.js";
+import { rangesOf } from "../pictures/ranges.js";
 import { duration, leads, nodeName } from "../run/words.js";
 import { movesOf, toggleLink } from "./moves.js";
 import { Session } from "./session.js";
+import { Task } from "./task.js";
 
 // After a longer frame, for example in a hidden tab, the run continues where it was.
 const FRAME_MS_MAX = 200;
@@ -40,7 +43,7 @@ function Button({ name, isPossible = true, onClick, children }) {
 function Pictures({ state, handles }) {
   const main = state.run.protocol === "multi-raft" ? "ranges" : "board";
   const others = state.pictures.filter((name) => !["board", "ranges", "members", "clients"].includes(name));
-  const showsRequests = others.some((name) => ["writes", "account", "clocks", "heard"].includes(name));
+  const showsRequests = others.some((name) => ["writes", "account", "clocks", "heard", "history", "file"].includes(name));
   return html`<div class="pictures">
     <${PICTURES[main]} ...${state} handles=${handles} />
     ${others.length > 0 && html`<div class="beside">${others.map((name) => html`<${PICTURES[name]} ...${state} />`)}</div>`}
@@ -58,13 +61,24 @@ function Status({ session: { error, ending, mode, moment, start }, past }) {
   return html`<p class="status"><time>${duration(moment.us)}</time><span aria-live=${mode === "running" ? "off" : "polite"}>${words}</span></p>`;
 }
 
-function Moves({ session, state, node }) {
-  const moves = (now) => movesOf(now, session.board, node);
+// The buttons for the selected server. In Multi-Raft, its requests have their own row, which begins with the ranges.
+function Moves({ session, state, node, onSelect }) {
+  const [chosen, choose] = useState("A");
+  const ranges = rangesOf(state).map(({ id }) => id);
+  // A step back can take away the selected range.
+  const range = ranges.includes(chosen) ? chosen : ranges[0];
+  const moves = (now) => movesOf(now, session.board, node, range);
   // An earlier click may have made the move impossible before its turn.
-  const actions = ({ isPossible, action }) => (isPossible ? [action] : []);
-  const button = ({ name, label, isPossible }, nth) => html`<${Button} key=${name} name=${name} isPossible=${isPossible && !session.ending}
-    onClick=${() => session.act((now) => actions(moves(now)[nth]))}>${label}<//>`;
-  return html`<div class="buttons" role="group" aria-label="Server ${nodeName(node)}"><b>${nodeName(node)}</b>${moves(state).map(button)}</div>`;
+  const actions = ({ isPossible, action }) => {
+    if (isPossible && action.client?.op === "join") onSelect(action.client.node);
+    return isPossible ? [action] : [];
+  };
+  const buttons = moves(state).map(({ name, label, isPossible }, nth) => html`<${Button} key=${name} name=${name} isPossible=${isPossible && !session.ending}
+    onClick=${() => session.act((now) => actions(moves(now)[nth]))}>${label}<//>`);
+  const requests = range ? buttons.splice(0, session.board.requests.length) : [];
+  const choice = (id) => html`<button class="range" value=${id} aria-label="Range ${id}" aria-pressed=${id === range} onClick=${() => choose(id)}>${id}</button>`;
+  return html`${range && html`<div class="buttons of-ranges" role="group" aria-label="Ranges"><span>Range ${ranges.map(choice)}</span>${requests}</div>`}
+    <div class="buttons" role="group" aria-label="Server ${nodeName(node)}"><b>${nodeName(node)}</b>${buttons}</div>`;
 }
 
 function TimeControls({ session }) {
@@ -89,28 +103,31 @@ function placed(message, { mode, moment, tempo }) {
 function Table({ session }) {
   const { scene, moment, mode, pending } = session;
   const state = scene.at(moment);
-  const [selected, onSelect] = useState(Math.max(state.nodes.findIndex(({ view }) => leads(view.role)), 0));
+  const leader = state.nodes.findIndex(({ view }) => leads(view.role));
+  const [chosen, onSelect] = useState(leader < 0 ? state.clients.ask[0] : leader);
+  // A step back can take away the selected server.
+  const selected = Math.min(chosen, memberCount(state.nodes) - 1);
   const onLink = (a, b) => session.act((now) => toggleLink(now, a, b));
   state.flying = state.flying.map((message) => placed(message, session));
   return html`<div class="table" data-board=${session.board.name} data-k=${moment.k} data-mode=${mode} aria-busy=${pending > 0}>
     <${Pictures} state=${state} handles=${{ selected, onSelect, onLink }} />
-    <div class="console"><${Moves} session=${session} state=${state} node=${selected} /><${TimeControls} session=${session} /></div>
+    <div class="console"><${Moves} session=${session} state=${state} node=${selected} onSelect=${onSelect} /><${TimeControls} session=${session} /></div>
     <footer><${Status} session=${session} past=${state.past} /><${RunTools} scene=${scene} k=${moment.k} /></footer>
   </div>`;
 }
 
-function Play({ board, recorded }) {
+function Play({ play, board, recorded }) {
   const session = useSession(board, recorded);
-  if (session.start) return html`<${Table} session=${session} />`;
+  if (session.start) return html`<${Task} session=${session} play=${play} /><${Table} session=${session} />`;
   if (!session.error) return html`<p class="empty">The servers are starting…</p>`;
   return html`<p class="empty" role="alert">${session.error} <button name="retry" onClick=${() => session.restart()}>Try again</button></p>`;
 }
 
-export function FreePlay({ lesson: { play: { boards }, runs } }) {
-  const [board, choose] = useState(boards[0]);
+export function FreePlay({ lesson: { play, runs } }) {
+  const [board, choose] = useState(play.boards[0]);
   const choice = (one) => html`<button value=${one.name} aria-pressed=${one === board} onClick=${() => choose(one)}>${one.label}</button>`;
   return html`<section class="panel play">
-    ${boards.length > 1 && html`<div class="choice" role="group" aria-label="Board">${boards.map(choice)}</div>`}
-    <${Play} key=${board.name} board=${board} recorded=${runs[board.name]} />
+    ${play.boards.length > 1 && html`<div class="choice" role="group" aria-label="Board">${play.boards.map(choice)}</div>`}
+    <${Play} key=${board.name} play=${play} board=${board} recorded=${runs[board.name]} />
   </section>`;
 }

@@ -7,6 +7,12 @@ export const leads = (role) => /\b(leader|primary|master|leads|leading|active)\b
 // The value of a log entry, and its term, ballot or epoch if it has one.
 export const cellLines = ({ text }) => /^(.*) \((.*)\)$/.exec(text)?.slice(1) ?? [text];
 
+// A request of Multi-Raft that changes its servers or ranges. `key` stands for its range.
+export function rangeRequest(op, key, node) {
+  if (op === "split") return `split range ${"ABC"[Math.min(Math.floor(key / 10), 2)]}`;
+  return op === "move" ? `move the range of key ${key} to ${nodeName(node)}` : `add ${nodeName(node)}`;
+}
+
 // A duration with at most one decimal place.
 export const duration = (us) => `${Number((us / 1000).toFixed(1))} ms`;
 

@@ -144,7 +144,9 @@ impl Change {
 fn quoted(act: &str) -> String {
     let (time, what) = act.split_once(' ').unwrap_or_default();
     // Captions speak of a cut, because ranges and votes split, too.
-    format!("“{}” at {time} ms", what.replace("split", "cut off"))
+    let is_cut = what.split(' ').skip(1).all(|word| word.starts_with('n'));
+    let what = if is_cut { what.replace("split", "cut off") } else { what.to_owned() };
+    format!("“{what}” at {time} ms")
 }
 
 impl Control {
@@ -154,15 +156,19 @@ impl Control {
         name: &str,
         runs: &BTreeMap<String, Recorded>,
         reached: &BTreeMap<String, Moment>,
+        warnings: &mut Vec<String>,
     ) -> Result<(), String> {
+        let control = name;
         for (name, is_expected) in [(&*self.of, true), (name, false)] {
             let run = &runs[name];
-            let shown = *reached
-                .get(name)
-                .filter(|shown| shown.k > 0)
-                .ok_or_else(|| format!("no caption shows {name}"))?;
+            let shown = reached.get(name).copied().filter(|shown| shown.k > 0);
+            if shown.is_none() {
+                warnings.push(format!("control {control}: no caption shows {name}"));
+            }
             // The end counts, too, so that a caption cannot hide an effect by stopping early.
-            for stop in [shown, Moment { k: run.trace.events.len(), us: run.end_us }] {
+            for stop in
+                shown.into_iter().chain([Moment { k: run.trace.events.len(), us: run.end_us }])
+            {
                 let lines = facts::between(run, Moment::default(), stop);
                 let is_wrong = |effect: &&String| facts::is_true(effect, &lines) != is_expected;
                 if let Some(effect) = self.effects.iter().find(is_wrong) {

@@ -42,7 +42,7 @@ pub(super) fn matches(pattern: &str, line: &str) -> bool {
         .is_some()
 }
 
-fn lines(run: &Recorded, k: usize) -> impl Iterator<Item = String> {
+pub(super) fn lines(run: &Recorded, k: usize) -> impl Iterator<Item = String> {
     let event = &run.trace.events[k];
     let who = event.node.map(|node| format!("{node} ")).unwrap_or_default();
     let first =
@@ -54,7 +54,7 @@ fn lines(run: &Recorded, k: usize) -> impl Iterator<Item = String> {
         .chain(broken.map(|first| format!("breaks {}", first.broken.rule)))
 }
 
-fn state(event: &Event) -> Option<String> {
+pub(super) fn state(event: &Event) -> Option<String> {
     let (node, frame) = event.node.zip(event.now.as_ref())?;
     let status = if frame.status == Status::Down { "down, " } else { "" };
     Some(format!("{node} now: {status}{}", frame.view.line()))

@@ -11,7 +11,8 @@ use super::play::PlayFile;
 /// The maximum size of a lesson's file.
 pub const FILE_BYTES_MAX: usize = 32 << 10;
 const RUNS_MAX: usize = 12;
-pub(super) const CAPTIONS_MAX: usize = 16;
+pub(super) const CAPTIONS_MAX: usize = 100;
+const ANSWERS_MAX: usize = 20;
 const PANELS_MAX: usize = 3;
 const PICTURES_MAX: usize = 3;
 const PATTERN_BYTES_MAX: usize = 200;
@@ -110,6 +111,8 @@ pub(super) enum Picture {
     Revisions,
     Latencies,
     Keys,
+    History,
+    File,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
@@ -138,11 +141,14 @@ impl Caption {
         if self.show.is_empty() == self.activity.is_none() {
             return Err("it needs either `show` or `activity`".to_owned());
         }
-        if self.ask.as_ref().is_some_and(|ask| {
-            !(2..=4).contains(&ask.answers.len()) || !ask.answers.contains(&ask.correct)
-        }) {
-            return Err("a question needs two to four answers, and `correct` must be one of them"
-                .to_owned());
+        if let Some(ask) = &self.ask {
+            if ask.answers.len() < 2 || !ask.answers.contains(&ask.correct) {
+                return Err(
+                    "a question needs two or more answers, and `correct` must be one of them"
+                        .to_owned(),
+                );
+            }
+            at_most("answers", ask.answers.len(), ANSWERS_MAX)?;
         }
         at_most("runs in `show`", self.show.len(), PANELS_MAX)?;
         let mut patterns =

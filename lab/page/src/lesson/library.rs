@@ -11,7 +11,8 @@ macro_rules! lessons {
 /// The name and the text of each lesson, in reading order.
 pub(crate) const LESSONS: &[(&str, &str)] = lessons! {
     "cut-off" "problem" "generals" "paxos" "flp" "multi-paxos" "election" "replication" "figure-8"
-    "members" "multi-raft" "sequencer" "split" "distance" "clocks" "too-much" "bank"
+    "linearizability" "members" "fencing" "multi-raft" "sequencer" "split" "distance" "clocks"
+    "too-much" "bank"
 };
 
 /// The name and the title of each lesson.

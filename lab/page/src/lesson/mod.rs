@@ -4,6 +4,8 @@
 //! caption claims. The result contains everything that the page needs, so any file server can deliver it. `docs/lessons.md`
 //! describes the format.
 //!
+//! A lesson that is false or cannot be played is an error. One that only breaks a rule of our style has [`Lesson::warnings`].
+//!
 //! ```text
 //!   file          the format, and its limits
 //!   runs          executes the runs of a file
@@ -11,7 +13,8 @@
 //!   control       runs that differ from another one only in a cause
 //!   terms         where each term is explained
 //!   activities    the results of all choices that a reader can make
-//!   play          the boards of the free play
+//!   play          the boards of the free play, and their solutions
+//!   task          when the reader has solved the task of a free play
 //!   library       the lessons in the binary
 //! ```
 
@@ -22,6 +25,7 @@ mod file;
 pub(crate) mod library;
 mod play;
 mod runs;
+mod task;
 mod terms;
 #[cfg(test)]
 mod tests;
@@ -29,6 +33,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use lab::facade::Outcome;
 use serde::Serialize;
 
 use self::facts::Moment;
@@ -36,7 +41,12 @@ pub use self::file::FILE_BYTES_MAX;
 use self::file::{CAPTIONS_MAX, Caption, File, Panel};
 use self::play::FreePlay;
 use self::runs::Recorded;
+pub(crate) use self::task::{Task, TaskResult};
 use self::terms::Vocabulary;
+
+/// A lesson is easier to follow with this many captions.
+const CAPTIONS_ADVISED: std::ops::RangeInclusive<usize> = 3..=16;
+const ANSWERS_ADVISED_MAX: usize = 4;
 
 /// A lesson with the recordings of its runs. The page plays its JSON form.
 #[derive(Debug, Serialize)]
@@ -53,25 +63,29 @@ pub struct Lesson {
     /// For each activity, the result of each choice.
     results: BTreeMap<file::Activity, BTreeMap<String, activities::Write>>,
     play: Option<FreePlay>,
+    warnings: Vec<String>,
 }
 
 impl Lesson {
     /// Records the lesson that this TOML text describes.
     ///
     /// # Errors
-    /// A sentence for the author, if the text is invalid, an event does not happen, a claim is false, or a control does not
-    /// support its effect.
+    /// A sentence for the author, if the text is invalid, an event does not happen, a claim is false, a control does not
+    /// support its effect, or a solution does not solve its task.
     pub fn record(text: &str) -> Result<Self, String> {
         let File {
             title, summary, systems, sources, known, terms, runs, mut captions, play, ..
         } = File::parse(text)?;
-        if !(3..=CAPTIONS_MAX).contains(&captions.len()) {
-            return Err(format!(
-                "a lesson needs 3 to {CAPTIONS_MAX} captions, but this one has {}",
-                captions.len()
+        file::at_most("captions", captions.len(), CAPTIONS_MAX)?;
+        let mut warnings = Vec::new();
+        if !CAPTIONS_ADVISED.contains(&captions.len()) {
+            let (min, max) = CAPTIONS_ADVISED.into_inner();
+            let count = captions.len();
+            warnings.push(format!(
+                "a lesson should have {min} to {max} captions, but this one has {count}"
             ));
         }
-        if captions[0].show.is_empty() {
+        if captions.first().is_none_or(|first| first.show.is_empty()) {
             return Err("the first caption needs `show`".to_owned());
         }
         let execute = |(name, run): (String, file::RunFile)| match Recorded::of(run) {
@@ -81,8 +95,9 @@ impl Lesson {
         let runs = runs.into_iter().map(execute).collect::<Result<BTreeMap<_, _>, _>>()?;
         let (mut reached, mut results) = (BTreeMap::new(), BTreeMap::new());
         for (number, caption) in (1..).zip(&mut captions) {
-            resolve_caption(caption, &runs, &mut reached)
-                .map_err(|error| format!("caption {number}: {error}"))?;
+            let numbered = |text| format!("caption {number}: {text}");
+            let found = resolve_caption(caption, &runs, &mut reached).map_err(numbered)?;
+            warnings.extend(found.into_iter().map(numbered));
             if let Some(activity) = caption.activity {
                 results.insert(activity, activities::results(activity)?);
             }
@@ -90,18 +105,35 @@ impl Lesson {
         for (name, run) in &runs {
             if let Some(control) = &run.control {
                 control
-                    .check(name, &runs, &reached)
+                    .check(name, &runs, &reached, &mut warnings)
                     .map_err(|error| format!("control {name}: {error}"))?;
             }
         }
         let play =
             FreePlay::of(play, &runs, &captions).map_err(|error| format!("play: {error}"))?;
-        let glossary = BTreeMap::new();
-        let mut lesson =
-            Self { title, summary, systems, sources, glossary, runs, captions, results, play };
         let meanings = library::terms().into_iter().chain(terms).collect();
-        explain(&mut lesson, Vocabulary::new(meanings, &known)?)?;
+        let vocabulary = Vocabulary::new(meanings, &known, &mut warnings);
+        let glossary = BTreeMap::new();
+        let mut lesson = Self {
+            title,
+            summary,
+            systems,
+            sources,
+            glossary,
+            runs,
+            captions,
+            results,
+            play,
+            warnings,
+        };
+        explain(&mut lesson, vocabulary);
         Ok(lesson)
+    }
+
+    /// The rules of our style that the lesson breaks, as sentences for its author. The lessons in the binary break none.
+    #[must_use]
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Leaves out the adversary and the free play, which must execute new runs.
@@ -111,15 +143,26 @@ impl Lesson {
         self
     }
 
-    /// The lines that `until` and `claims` can match in a run, each after its time.
+    /// The lines that `until` and `claims` can match in a run, each after its time. `solution:RUN` names the board of a
+    /// run with the moves of its solution.
     ///
     /// # Errors
     /// A sentence for the author, if the text or the run is invalid.
     pub fn events(text: &str, run: &str) -> Result<Vec<String>, String> {
-        let mut runs = File::parse(text)?.runs;
-        let run = runs.remove(run).ok_or_else(|| no_run(run, &runs))?;
-        Ok(facts::listing(&Recorded::of(run)?))
+        let File { mut runs, play, .. } = File::parse(text)?;
+        let board = run.strip_prefix("solution:");
+        let name = board.unwrap_or(run);
+        let mut recorded = Recorded::of(runs.remove(name).ok_or_else(|| no_run(name, &runs))?)?;
+        if board.is_some() {
+            recorded = play.run_solution(name, &recorded)?;
+        }
+        Ok(facts::listing(&recorded))
     }
+}
+
+/// Finds the end of a task in a run of the reader.
+pub(crate) fn judge(task: &Task, outcome: Outcome) -> Option<TaskResult> {
+    task.judge(&Recorded::of_outcome(outcome))
 }
 
 fn no_run<T>(name: &str, runs: &BTreeMap<String, T>) -> String {
@@ -146,30 +189,35 @@ fn resolve(
     facts::check(run, panel.start, panel.stop, &panel.claims).map_err(hint)
 }
 
-/// Resolves the panels of a caption. A reader must not wonder why a link is drawn as cut.
+/// Resolves the panels of a caption, and returns its warnings.
 fn resolve_caption(
     caption: &mut Caption,
     runs: &BTreeMap<String, Recorded>,
     reached: &mut BTreeMap<String, Moment>,
-) -> Result<(), String> {
+) -> Result<Vec<String>, String> {
     caption.check()?;
+    let mut warnings = Vec::new();
+    if caption.ask.as_ref().is_some_and(|ask| ask.answers.len() > ANSWERS_ADVISED_MAX) {
+        warnings.push(format!("its question has more than {ANSWERS_ADVISED_MAX} answers"));
+    }
     let names_cut = terms::uses(&caption.text.to_lowercase(), "cut");
     for panel in &mut caption.show {
         let seen = reached.get(&panel.run).copied().unwrap_or_default();
         resolve(panel, runs, reached)?;
+        // A reader must not wonder why a link is drawn as cut.
         if !names_cut && facts::shows_new_cut(&runs[&panel.run], seen, panel.start, panel.stop) {
-            return Err(format!(
+            warnings.push(format!(
                 "a link is cut in {}, so the text needs the word \"cut\"",
                 panel.run
             ));
         }
     }
-    Ok(())
+    Ok(warnings)
 }
 
 /// Explains each term in the first caption that has it on its screen.
-fn explain(lesson: &mut Lesson, mut vocabulary: Vocabulary) -> Result<(), String> {
-    let Lesson { title, summary, runs, captions, .. } = lesson;
+fn explain(lesson: &mut Lesson, mut vocabulary: Vocabulary) {
+    let Lesson { title, summary, runs, captions, warnings, .. } = lesson;
     for at in 0..captions.len() {
         // The button of the next caption appears below this one.
         let next = captions
@@ -178,12 +226,13 @@ fn explain(lesson: &mut Lesson, mut vocabulary: Vocabulary) -> Result<(), String
         let caption = &mut captions[at];
         let drawn: Vec<_> =
             caption.show.iter().flat_map(|panel| runs[&panel.run].labels(panel.stop.k)).collect();
-        vocabulary
-            .explain(caption, &format!("{title} {next} {}", drawn.join(" ")))
-            .map_err(|error| format!("caption {}: {error}", at + 1))?;
+        if let Some(warning) =
+            vocabulary.explain(caption, &format!("{title} {next} {}", drawn.join(" ")))
+        {
+            warnings.push(format!("caption {}: {warning}", at + 1));
+        }
     }
     lesson.glossary = vocabulary.into_glossary();
-    Ok(())
 }
 
 impl fmt::Display for Lesson {
@@ -205,6 +254,9 @@ impl fmt::Display for Lesson {
             if let Some(control) = &run.control {
                 writeln!(f, "The control {name} is {} {}.", control.of, control.difference)?;
             }
+        }
+        if let Some(play) = &self.play {
+            play.fmt(f)?;
         }
         writeln!(f, "{}", self.summary)
     }

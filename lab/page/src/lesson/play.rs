@@ -1,23 +1,28 @@
-//! The free play at the end of a lesson: where it begins, and which requests the reader can send.
+//! The free play at the end of a lesson: where it begins, which requests the reader can send, and the solution of its task.
 //!
 //! A board is a run of the lesson without its faults and requests. The page appends the reader's acts to the script, and
-//! executes it again with the method `run` of the API.
+//! executes it again with the method `play` of the API.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::ops::RangeInclusive;
 
-use lab::facade::Run;
+use lab::facade::{Detail, Run};
 use lab::protocol::{About, Traitors};
 use lab::registry;
-use lab::script::{Action, Script, When};
+use lab::script::{Act, Action, End, Script, When};
 use serde::{Deserialize, Serialize};
 
+use super::facts::{Moment, ms};
 use super::file::{Caption, at_most};
 use super::no_run;
-use super::runs::Recorded;
+use super::runs::{self, ACTS_MAX, EVENTS_MAX, Recorded};
+use super::task::{DeadEnd, Task, TaskResult};
 
 const BOARDS_MAX: usize = 4;
 const DEFAULT_TEXT: &str = "Your turn. What does it take to stop these servers?";
+/// A solution must have its effect within this time after its last move.
+const EFFECT_US_MAX: u64 = 1_000_000;
 
 /// The table `[play]` of a lesson's file.
 #[derive(Debug, Default, Deserialize)]
@@ -25,40 +30,82 @@ const DEFAULT_TEXT: &str = "Your turn. What does it take to stop these servers?"
 pub(super) struct PlayFile {
     text: Option<String>,
     boards: Vec<BoardFile>,
+    goal: Vec<Vec<String>>,
+    dead_ends: Vec<DeadEnd>,
+    solution: Vec<String>,
+    explanation: String,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BoardFile {
     run: String,
     label: Option<String>,
+    /// Replaces the solution of the table `[play]`.
+    solution: Option<Vec<String>>,
+    /// Why no moves solve the task on this board.
+    impossible: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
 pub(super) struct FreePlay {
     text: String,
-    boards: Vec<Board>,
+    /// Why the solution works.
+    explanation: String,
+    pub(super) boards: Vec<Board>,
 }
 
 #[derive(Debug, Serialize)]
-struct Board {
+pub(super) struct Board {
     /// The run of the lesson, which has the pictures.
-    name: String,
+    pub(super) name: String,
     label: String,
-    run: Run,
-    start_us: u64,
-    requests: Vec<RequestButton>,
+    pub(super) run: Run,
+    pub(super) start_us: u64,
+    pub(super) requests: Vec<RequestButton>,
     has_traitors: bool,
     /// Whether the protocol tolerates timers that expire early.
     has_timeouts: bool,
+    pub(super) task: Option<Task>,
+    pub(super) impossible: Option<String>,
+    pub(super) solution: Option<Solution>,
+}
+
+/// Moves that solve a task. If the task is impossible on their board, they show how the protocol withstands them.
+#[derive(Debug, Serialize)]
+pub(super) struct Solution {
+    pub(super) moves: Vec<Move>,
+    /// The moment at which the task is solved, or else the last event with an effect.
+    end: Moment,
 }
 
 #[derive(Debug, Serialize)]
-struct RequestButton {
+pub(super) struct Move {
+    pub(super) act: Act,
+    /// The number of events before it.
+    k: usize,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct RequestButton {
     label: &'static str,
-    op: &'static str,
+    pub(super) op: &'static str,
     /// Consecutive requests use these arguments in turn. `None` if the operation has no argument.
-    values: Option<RangeInclusive<u64>>,
+    pub(super) values: Option<RangeInclusive<u64>>,
+}
+
+impl PlayFile {
+    fn solution_for(&self, board: &str) -> &[String] {
+        let board = self.boards.iter().find(|one| one.run == board);
+        board.and_then(|board| board.solution.as_ref()).unwrap_or(&self.solution)
+    }
+
+    /// Executes the board of a run with the moves of its solution, even if they do not solve the task.
+    pub(super) fn run_solution(&self, name: &str, recorded: &Recorded) -> Result<Recorded, String> {
+        let board =
+            Board::of(&BoardFile { run: name.to_owned(), ..BoardFile::default() }, recorded)?;
+        board.execute(&board.parse(self.solution_for(name))?)
+    }
 }
 
 impl FreePlay {
@@ -73,23 +120,49 @@ impl FreePlay {
         if file.boards.is_empty() {
             let mut panels = captions.iter().flat_map(|caption| &caption.show);
             match panels.find(|panel| runs[&panel.run].run.is_some()) {
-                Some(panel) => file.boards.push(BoardFile { run: panel.run.clone(), label: None }),
-                None if file.text.is_none() => return Ok(None),
+                Some(panel) => {
+                    file.boards.push(BoardFile { run: panel.run.clone(), ..BoardFile::default() })
+                }
+                None if file.text.is_none() && file.goal.is_empty() => return Ok(None),
                 None => return Err("it needs `boards`, because a recording cannot change".into()),
             }
         }
-        let boards = file.boards.into_iter().map(|board| Board::of(board, runs));
-        Ok(Some(Self {
-            text: file.text.unwrap_or_else(|| DEFAULT_TEXT.to_owned()),
-            boards: boards.collect::<Result<_, _>>()?,
-        }))
+        let mut boards = Vec::new();
+        for one in &file.boards {
+            let mut board =
+                Board::of(one, runs.get(&one.run).ok_or_else(|| no_run(&one.run, runs))?)?;
+            board.add_task(&file).map_err(|error| format!("board {}: {error}", one.run))?;
+            boards.push(board);
+        }
+        let text = file.text.unwrap_or_else(|| DEFAULT_TEXT.to_owned());
+        Ok(Some(Self { text, explanation: file.explanation, boards }))
+    }
+}
+
+impl fmt::Display for FreePlay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for Board { name, solution, impossible, .. } in &self.boards {
+            match (solution, impossible) {
+                (None, _) => {}
+                (Some(_), Some(_)) => {
+                    writeln!(f, "On the board {name}, the solution fails, as it should.")?
+                }
+                (Some(Solution { end, .. }), None) => {
+                    writeln!(
+                        f,
+                        "On the board {name}, the solution reaches the goal at {}.",
+                        ms(end.us)
+                    )?;
+                }
+            }
+        }
+        Ok(())
     }
 }
 
 impl Board {
-    fn of(file: BoardFile, runs: &BTreeMap<String, Recorded>) -> Result<Self, String> {
-        let name = file.run;
-        let recorded = runs.get(&name).ok_or_else(|| no_run(&name, runs))?;
+    fn of(file: &BoardFile, recorded: &Recorded) -> Result<Self, String> {
+        let name = file.run.clone();
         let Some(mut run) = recorded.run.clone() else {
             return Err(format!("the run {name:?} is a recording, which cannot change"));
         };
@@ -98,14 +171,114 @@ impl Board {
         run.setup.watched = about.promises().map(str::to_owned).collect();
         let start_us = keep_preparation(&mut run.script);
         Ok(Self {
-            label: file.label.unwrap_or_else(|| name.clone()),
+            label: file.label.clone().unwrap_or_else(|| name.clone()),
             name,
             run,
             start_us,
             requests: request_buttons(about),
             has_traitors: about.fault_model.traitors != Traitors::None,
             has_timeouts: about.fault_model.early_timers,
+            task: None,
+            impossible: file.impossible.clone(),
+            solution: None,
         })
+    }
+
+    /// Adds the task of the file, if it has one, and checks the solution.
+    fn add_task(&mut self, file: &PlayFile) -> Result<(), String> {
+        let solution = file.solution_for(&self.name);
+        let is_free =
+            file.goal.is_empty() && file.dead_ends.is_empty() && self.impossible.is_none();
+        if is_free && solution.is_empty() {
+            return Ok(());
+        }
+        if file.goal.is_empty() || solution.is_empty() || file.text.is_none() {
+            return Err("a task needs `text`, `goal` and `solution`".to_owned());
+        }
+        let task = Task {
+            goal: file.goal.clone(),
+            dead_ends: file.dead_ends.clone(),
+            start_us: self.start_us,
+        };
+        task.check()?;
+        if task.judge(&self.execute(&[])?).is_some_and(|result| result.dead_end.is_none()) {
+            return Err("the run reaches the goal without any move".to_owned());
+        }
+        let acts = self.parse(solution)?;
+        let run = self.execute(&acts)?;
+        let events = &run.trace.events;
+        let hint =
+            format!("To see what happens: quorate-lab lesson FILE --events solution:{}", self.name);
+        let k = match (task.judge(&run), self.impossible.is_some()) {
+            (Some(TaskResult { k, dead_end: None }), false) => k,
+            (Some(TaskResult { dead_end: None, .. }), true) => {
+                return Err(format!("it is called impossible, but the solution works. {hint}"));
+            }
+            (Some(TaskResult { dead_end: Some(text), .. }), false) => {
+                return Err(format!("the solution reaches the dead end {text:?}. {hint}"));
+            }
+            (None, false) => return Err(format!("the solution does not reach the goal. {hint}")),
+            (_, true) => events.iter().rposition(|event| !event.idle).map_or(0, |last| last + 1),
+        };
+        let places = (0..events.len())
+            .filter(|&k| events[k].sort == "act" && events[k].at_us > self.start_us);
+        let moves = places.zip(acts).map(|(k, act)| Move { act, k }).collect();
+        self.solution = Some(Solution { moves, end: Moment { k, us: events[k - 1].at_us } });
+        self.task = Some(task);
+        Ok(())
+    }
+
+    /// Parses the acts of a solution. The reader must be able to make each of them.
+    fn parse(&self, solution: &[String]) -> Result<Vec<Act>, String> {
+        at_most("acts in the solution", solution.len(), ACTS_MAX)?;
+        let mut acts = Vec::new();
+        let mut earliest_us = self.start_us + 1;
+        for text in solution {
+            let act = runs::act(text, &self.run.script.network);
+            match act {
+                Some(Act { when: When::Us(us), ref what })
+                    if self.offers(what) && us >= earliest_us =>
+                {
+                    earliest_us = us
+                }
+                _ => {
+                    return Err(format!(
+                        "the solution's act {text:?} is not a move of the reader, or is too early: acts are in order, and after {}",
+                        ms(self.start_us)
+                    ));
+                }
+            }
+            if let Some(act) = act {
+                acts.push(act);
+            }
+        }
+        Ok(acts)
+    }
+
+    /// Whether the page has buttons for an action. It cuts a link only in both directions.
+    pub(super) fn offers(&self, action: &Action) -> bool {
+        match action {
+            Action::Client { op, .. } => self.requests.iter().any(|button| button.op == op),
+            Action::Traitor { .. } => self.has_traitors,
+            Action::Expire(_) => self.has_timeouts && !self.has_traitors,
+            Action::Split(_) | Action::Join(_) | Action::Heal => true,
+            Action::Crash(_) | Action::Restart(_) | Action::Pause(_) | Action::Resume(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Executes the board with these moves, which have ascending times.
+    pub(super) fn execute(&self, moves: &[Act]) -> Result<Recorded, String> {
+        let mut run = self.run.clone();
+        run.script.acts.extend_from_slice(moves);
+        let last_us = match moves.last() {
+            Some(Act { when: When::Us(us), .. }) => *us,
+            _ => self.start_us,
+        };
+        run.script.end = End { events: EVENTS_MAX, at_us: last_us + EFFECT_US_MAX };
+        let subject = registry::find(&run.protocol).map_err(|error| error.to_string())?;
+        let outcome = subject.run(&run, Detail::Trace).map_err(|error| error.to_string())?;
+        Ok(Recorded::of_outcome(outcome))
     }
 }
 
@@ -129,11 +302,11 @@ fn request_buttons(about: &About) -> Vec<RequestButton> {
     let mut buttons = Vec::new();
     for operation in about.operations {
         let choices: &[_] = match (operation.name, operation.args) {
-            ("write", _) if about.name == "multi-raft" => &[
-                ("Write in A", Some(0..=9)),
-                ("Write in B", Some(10..=19)),
-                ("Write in C", Some(20..=29)),
-            ],
+            // The page replaces these arguments by keys of the selected range.
+            ("split", ["key"]) => &[("Split", Some(0..=0))],
+            ("move", ["key"]) => &[("Move here", Some(0..=0))],
+            ("join", []) => &[("Add a server", None)],
+            ("write", _) if about.name == "lock" => &[("Add 1", Some(1..=1))],
             ("write", ["bit"]) => &[("Vote 0", Some(0..=0)), ("Vote 1", Some(1..=1))],
             ("write", _) => &[("Write", Some(1..=999))],
             ("read", []) => &[("Read", None)],
@@ -151,9 +324,8 @@ fn request_buttons(about: &About) -> Vec<RequestButton> {
 
 #[cfg(test)]
 mod tests {
-    use lab::facade::Detail;
     use lab::process::NodeId;
-    use lab::script::{Act, End, Network};
+    use lab::script::Network;
 
     use super::*;
     use crate::lesson::Lesson;

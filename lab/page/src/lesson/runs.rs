@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lab::engine::{Ended, Tally};
-use lab::facade::{Detail, Run, RunError, Subject};
+use lab::facade::{Detail, Outcome, Run, RunError, Subject};
 use lab::process::NodeId;
 use lab::protocol::{About, BrokenAt};
 use lab::registry;
@@ -17,8 +17,8 @@ use super::control::Control;
 use super::facts::{ms, span};
 use super::file::{Picture, Region, RunFile, at_most};
 
-const EVENTS_MAX: u64 = 5_000;
-const ACTS_MAX: usize = 100;
+pub(super) const EVENTS_MAX: u64 = 5_000;
+pub(super) const ACTS_MAX: usize = 100;
 /// A run reports the mean latency after this many answers, and after each multiple.
 const ANSWERS_PER_MEAN: u64 = 10;
 const TIME_MAX: Duration = Duration::from_secs(3_600);
@@ -102,20 +102,28 @@ impl Recorded {
                 ms(outcome.at_us)
             ));
         }
-        let mut trace = outcome.trace.unwrap_or_default();
-        add_latencies(&mut trace, &outcome.tally);
         let end_us =
             if outcome.ended == Ended::Broken { outcome.at_us } else { run.script.end.at_us };
         Ok(Self {
             conditions: conditions(subject.about(), &run),
             run: Some(run),
             end_us,
+            ..Self::of_outcome(outcome)
+        })
+    }
+
+    /// The events of a run, without its description.
+    pub(super) fn of_outcome(outcome: Outcome) -> Self {
+        let mut trace = outcome.trace.unwrap_or_default();
+        add_latencies(&mut trace, &outcome.tally);
+        Self {
+            end_us: outcome.at_us,
             trace,
             all_broken: outcome.all_broken,
             tally: outcome.tally,
             lost: outcome.lost,
             ..Self::default()
-        })
+        }
     }
 
     fn of_store(file: &RunFile) -> Result<Self, String> {
@@ -213,7 +221,8 @@ fn fits(picture: Picture, file: &RunFile, has_log: bool) -> bool {
         (Picture::Latencies, protocol) => protocol != STORE,
         (Picture::Board | Picture::Heard | Picture::Clients, _)
         | (Picture::Keys, "multi-raft")
-        | (Picture::Members, "raft")
+        | (Picture::Members | Picture::History, "raft")
+        | (Picture::File, "lock")
         | (Picture::Promises, "paxos")
         | (Picture::Clocks, "commit-wait")
         | (Picture::Account, "bank")
@@ -285,7 +294,7 @@ pub(super) fn micros(ms: f64) -> Result<u64, String> {
 }
 
 /// Parses a time in milliseconds, a verb, servers and numbers.
-fn act(text: &str, network: &Network) -> Option<Act> {
+pub(super) fn act(text: &str, network: &Network) -> Option<Act> {
     let words: Vec<&str> = text.split_whitespace().collect();
     let [time, verb, rest @ ..] = &words[..] else { return None };
     let nodes: Vec<NodeId> =

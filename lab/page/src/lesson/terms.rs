@@ -1,4 +1,4 @@
-//! Finds the caption that first uses each term, and limits the new terms of a caption.
+//! Finds the caption that first uses each term, and counts the new terms of a caption.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,27 +18,26 @@ impl Vocabulary {
     pub(super) fn new(
         meanings: BTreeMap<String, String>,
         known: &[String],
-    ) -> Result<Self, String> {
-        if let Some(term) = known.iter().find(|term| !meanings.contains_key(*term)) {
-            return Err(format!("the known term {term:?} has no meaning: add it to [terms]"));
+        warnings: &mut Vec<String>,
+    ) -> Self {
+        for term in known.iter().filter(|term| !meanings.contains_key(*term)) {
+            warnings.push(format!("the known term {term:?} has no meaning: add it to [terms]"));
         }
-        Ok(Self { meanings, met: known.iter().map(|term| term.to_lowercase()).collect() })
+        Self { meanings, met: known.iter().map(|term| term.to_lowercase()).collect() }
     }
 
     /// Gives a caption and its question the meanings of their new terms. `around` has the other words on the screen.
-    pub(super) fn explain(&mut self, caption: &mut Caption, around: &str) -> Result<(), String> {
+    /// Returns a warning if there are many.
+    pub(super) fn explain(&mut self, caption: &mut Caption, around: &str) -> Option<String> {
         let before = self.met.clone();
         if let Some(ask) = &mut caption.ask {
             ask.terms = self.read(&format!("{} {}", ask.question, ask.answers.join(" ")));
         }
         caption.terms = self.read(&format!("{} {around}", caption.text));
         let new: Vec<_> = self.met.difference(&before).collect();
-        if new.len() > NEW_TERMS_MAX {
-            return Err(format!(
-                "it has more than {NEW_TERMS_MAX} new terms: {new:?}. Introduce some earlier, or list them in `known`"
-            ));
-        }
-        Ok(())
+        (new.len() > NEW_TERMS_MAX).then(|| format!(
+            "it has more than {NEW_TERMS_MAX} new terms: {new:?}. Introduce some earlier, or list them in `known`"
+        ))
     }
 
     /// Returns the new terms that a text does not explain itself, between stars.

@@ -7,6 +7,9 @@ use serde_json::Value;
 
 use super::{count, is_quiet, reduce_motion, says, screenshot, shows};
 
+const IS_SOUND: &str = "!/undefined|NaN|null/.test(document.querySelector('main').innerHTML) \
+                        && document.documentElement.scrollWidth <= document.documentElement.clientWidth";
+
 /// How the reader presses a button.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Input {
@@ -69,9 +72,7 @@ pub(super) fn use_board(browser: &Browser, input: Input, picture: &str) -> Resul
     assert_eq!(count(browser, ".board line.cut")?, 1, "{picture}");
     press("[name=crash]")?;
     shows(browser, ".down[data-name=n2]")?;
-    let is_sound = "!/undefined|NaN|null/.test(document.querySelector('main').innerHTML) \
-                    && document.documentElement.scrollWidth <= document.documentElement.clientWidth";
-    ensure!(browser.eval(is_sound)? == true, "{picture} lacks a value, or is too wide");
+    ensure!(browser.eval(IS_SOUND)? == true, "{picture} lacks a value, or is too wide");
     screenshot(browser, picture)?;
     press("[name=undo]")?;
     shows(browser, ".up[data-name=n2]")
@@ -82,6 +83,27 @@ pub(super) fn use_other_boards(browser: &Browser, input: Input, picture: &str) -
     for nth in 2..=count(browser, ".play .choice button")? {
         press(browser, input, &format!(".play .choice :nth-child({nth})"))?;
         use_board(browser, input, &format!("{picture}-{nth}"))?;
+    }
+    Ok(())
+}
+
+/// Shows the solution on each board, which a reader who prefers less motion gets at once.
+pub(super) fn solve_all_boards(browser: &Browser, input: Input, picture: &str) -> Result<()> {
+    let boards = count(browser, ".play .choice button")?;
+    for nth in 1..=boards.max(1) {
+        if boards > 0 {
+            press(browser, input, &format!(".play .choice :nth-child({nth})"))?;
+        }
+        let is_impossible = count(browser, ".task .notice.warn")? == 1;
+        press(browser, input, "[name=solution]")?;
+        shows(browser, ".solution .done")?;
+        screenshot(browser, &format!("{picture}-solution-{nth}"))?;
+        let state = if is_impossible { "impossible" } else { "solved" };
+        ensure!(
+            count(browser, &format!("[data-task={state}]"))? == 1,
+            "{picture}, board {nth} is not {state}"
+        );
+        ensure!(browser.eval(IS_SOUND)? == true, "{picture} lacks a value, or is too wide");
     }
     Ok(())
 }
@@ -129,6 +151,59 @@ fn the_servers_react_to_the_reader_while_time_runs() -> Result<()> {
     says(&browser, "The lab is not running")?;
     assert_eq!(events(&browser)?, before);
     Ok(())
+}
+
+#[test]
+#[ignore = "ci: needs Chromium"]
+fn a_task_says_that_it_is_impossible_or_solved() -> Result<()> {
+    let lab = Lab::open()?;
+    let browser = Browser::start(1440, 900)?;
+    let press = |selector| press(&browser, Input::Mouse, selector);
+    open(&browser, &lab.url, "generals")?;
+    shows(&browser, "[data-task=open]")?;
+    press("[name=request-0]")?;
+    shows(&browser, "[data-task=impossible]")?;
+    says(&browser, "no loyal one has disobeyed")?;
+    press("[name=start-over]")?;
+    shows(&browser, "[data-task=open]")?;
+
+    press("[name=solution]")?;
+    says(&browser, "This solves it.")?;
+    assert_eq!(count(&browser, ".solution .done")?, 2);
+    press("[name=start-over]")?;
+    for selector in ["[data-node='1']", "[name=lie]", "[data-node='0']", "[name=request-0]"] {
+        press(selector)?;
+    }
+    says(&browser, "Solved.")?;
+    press("[name=undo]")?;
+    shows(&browser, "[data-task=open]")?;
+    is_quiet(&browser)
+}
+
+#[test]
+#[ignore = "ci: needs Chromium"]
+fn the_reader_splits_a_range_and_moves_it_to_a_new_server() -> Result<()> {
+    let lab = Lab::open()?;
+    let browser = Browser::start(500, 900)?;
+    browser.resize(390, 844)?;
+    let press = |selector| press(&browser, Input::Touch, selector);
+    open(&browser, &lab.url, "split")?;
+    assert_eq!(count(&browser, ".host")?, 3);
+    press("[name=request-1]")?;
+    shows(&browser, ".range[value=D]")?;
+    press(".range[value=D]")?;
+    press("[name=request-0]")?;
+    says(&browser, "write key 5 at n0: confirmed")?;
+    press("[name=request-3]")?;
+    shows(&browser, "[data-node='3'][aria-pressed=true]")?;
+    press("[name=request-2]")?;
+    says(&browser, "to n3: confirmed")?;
+    says(&browser, "n3 1 key")?;
+    shows(&browser, "[data-task=open]")?;
+    press("[name=request-0]")?;
+    says(&browser, "Solved.")?;
+    screenshot(&browser, "grown")?;
+    is_quiet(&browser)
 }
 
 #[test]

@@ -29,7 +29,7 @@
       for (const [look, is] of Object.entries(expected)) if (server.classList.contains(look) !== is) wrong.push(`n${node} ${look}`);
     });
   });
-  const texts = [caption.text, ...Object.values(caption.terms), caption === lesson.captions.at(-1) ? lesson.summary : ''];
+  const texts = [caption.text, caption.ask?.question ?? '', ...Object.values(caption.terms), caption === lesson.captions.at(-1) ? lesson.summary : ''];
   wrong.push(...texts.filter((text) => !main.textContent.includes(text.replaceAll('*', ''))));
   if (/undefined|NaN|null/.test(main.innerHTML)) wrong.push('a value is missing');
   if (document.documentElement.scrollWidth > document.documentElement.clientWidth) wrong.push('the page is too wide');

@@ -12,10 +12,10 @@ use browser::{Browser, ENTER, ESCAPE, TAB};
 use lab_page_tests::{LATER, Lab, number, ready};
 use serde_json::{Value, json};
 
-use self::free_play::{Input, tab_to, use_board, use_other_boards};
+use self::free_play::{Input, solve_all_boards, tab_to, use_board, use_other_boards};
 
 const GUIDE: &str = include_str!("../../../../../docs/lessons.md");
-const LESSONS: usize = 17;
+const LESSONS: usize = 19;
 
 // The keys of a presenter's remote, as code points of WebDriver.
 const PAGE_UP: &str = "\u{e00e}";
@@ -121,10 +121,14 @@ fn play_all(
     is_quiet(browser).map(|()| names.len())
 }
 
-/// Runs `quorate-lab export` with an option that takes a file.
+/// Runs `quorate-lab export` with an option that takes a file. The documentation is in the parent directory.
 fn export(option: &str, file: &Path, directory: &Path) -> Result<Output> {
     let mut command = Command::new(lab_page_tests::program()?);
-    Ok(command.args(["export", option]).arg(file).arg(directory).output()?)
+    Ok(command
+        .args(["export", "--docs", "../index.html", option])
+        .arg(file)
+        .arg(directory)
+        .output()?)
 }
 
 /// Serves the files of a directory until the test ends.
@@ -152,6 +156,13 @@ fn serve(root: PathBuf) -> Result<String> {
     Ok(url)
 }
 
+/// Follows the link to the documentation from a page of an export in `root`.
+fn open_documentation(browser: &Browser, root: &Path) -> Result<()> {
+    std::fs::write(root.join("index.html"), "<link rel=icon href=data:,>The manual")?;
+    browser.click("#docs")?;
+    says(browser, "The manual")
+}
+
 fn write_example(directory: &Path, old: &str, new: &str) -> Result<PathBuf> {
     let example =
         GUIDE.split("```").find_map(|part| part.strip_prefix("toml")).context("no example")?;
@@ -167,6 +178,7 @@ fn every_caption_is_true_and_every_lesson_ends_with_free_play() -> Result<()> {
     browser.resize(1440, 900)?;
     let play = |picture: &str| {
         use_board(&browser, Input::Mouse, picture)?;
+        solve_all_boards(&browser, Input::Mouse, picture)?;
         browser.keys(PAGE_DOWN)
     };
     assert_eq!(play_all(&browser, &lab.url, "wide", play)?, LESSONS);
@@ -194,7 +206,7 @@ fn an_export_plays_from_a_file_server_on_a_phone() -> Result<()> {
     let words = "[it.title, ...it.captions.flatMap(one => [one.activity, one.button])].join()";
     let words = recorded(&browser, "flp", words)?.to_string();
     ensure!(!words.contains("adversary") && !words.contains("Let me"), "{words}");
-    Ok(())
+    open_documentation(&browser, root.path())
 }
 
 /// The digests of a run with random faults for each protocol.
@@ -236,6 +248,7 @@ fn an_export_with_webassembly_equals_the_local_lab() -> Result<()> {
     let use_boards = |picture: &str| {
         use_board(&browser, Input::Touch, picture)?;
         use_other_boards(&browser, Input::Touch, picture)?;
+        solve_all_boards(&browser, Input::Touch, picture)?;
         browser.tap("#next")
     };
     assert_eq!(play_all(&browser, &url, "wasm", use_boards)?, LESSONS);
@@ -255,6 +268,11 @@ fn an_export_with_webassembly_equals_the_local_lab() -> Result<()> {
     browser.click("#tax-box summary")?;
     browser.wait("the plot", LATER, "document.querySelector('#tax img')?.naturalWidth > 0")?;
     is_quiet(&browser)?;
+    browser.click("#lessons")?;
+    shows(&browser, "#next")?;
+    browser.click("#lab")?;
+    ready(&browser)?;
+    open_documentation(&browser, root.path())?;
 
     ensure!(export("--lesson", &write_example(root.path(), "", "")?, &site)?.status.success());
     ensure!(!site.join("lab.html").exists(), "the lab has stayed without its module");
@@ -286,6 +304,33 @@ fn a_presenter_uses_a_remote() -> Result<()> {
     open_caption(&browser, "problem", "text")?;
     browser.keys(PAGE_UP)?;
     shows(&browser, "[data-lesson=cut-off] .table")?;
+    is_quiet(&browser)
+}
+
+#[test]
+#[ignore = "ci: needs Chromium"]
+fn a_question_stays_beside_its_answer() -> Result<()> {
+    let (lab, browser) = (Lab::open()?, Browser::start(500, 900)?);
+    browser.resize(390, 844)?;
+    browser.open(&lab.url)?;
+    reduce_motion(&browser)?;
+    let at = open_caption(&browser, "bank", "ask")?;
+    browser.tap(".answer")?;
+    let is_beside = "(() => {
+        const [question, text] = ['.question', '.text'].map(it => document.querySelector(it).getBoundingClientRect());
+        return question.top >= 0 && text.top - question.bottom < 20 && text.bottom <= innerHeight;
+    })()";
+    // The answer also survives a visit of the next step.
+    for _ in 0..2 {
+        shows(&browser, &format!("[data-caption='{at}'][data-phase=told] .question"))?;
+        for text in ["How many get their money", "You said: None", "The answer: Both"] {
+            says(&browser, text)?;
+        }
+        assert_eq!(browser.eval(is_beside)?, true);
+        browser.keys(PAGE_DOWN)?;
+        shows(&browser, ".table")?;
+        browser.keys(PAGE_UP)?;
+    }
     is_quiet(&browser)
 }
 
@@ -357,6 +402,7 @@ fn a_diagram_marks_the_causes_and_a_teacher_loads_a_lesson() -> Result<()> {
     for (old, new, text) in [
         ("claims = [\"0 times", "claims = [\"2 times", "caption 3: the claim"),
         ("n0 is", "<b>n0</b> is", "<b>n0</b> is the leader."),
+        ("20 crash n2", "20 split n2", "caption 2: a link is cut in main"),
     ] {
         browser.click("#list")?;
         browser.choose_file("#file", &write_example(directory.path(), old, new)?)?;

@@ -38,7 +38,8 @@ async (name, rounds) => {
   }
   const { length } = session.scene.recording;
   const before = past(length);
-  for (let round = 0; round < 3; round += 1) {
+  // One round may end at the result of the task.
+  for (let round = 0; round < 4; round += 1) {
     run(Infinity);
     await settle();
   }
