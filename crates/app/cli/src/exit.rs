@@ -124,6 +124,12 @@ fn with_advice(error: &client::Error) -> String {
         {
             ". With --client-cert-auth, a certificate with the common name root needs no login"
         }
+        // This is how HTTP/2 reads the first bytes of TLS.
+        client::Error::Unavailable { last: Failure::Lost(text), .. }
+            if text.contains("frame with invalid size") =>
+        {
+            ". The member probably uses TLS: use https:// in --endpoints, and pass --cacert"
+        }
         // With TLS 1.3, the handshake of a client ends before the server checks its certificate.
         client::Error::Unavailable {
             last: Failure::NotSent(text) | Failure::Lost(text), ..

@@ -88,7 +88,7 @@ pub(super) fn write_problems(cluster: &NodeListResponse, out: &mut String) {
     if !silent.is_empty() {
         let _ = writeln!(
             out,
-            "No report from {}: their disks, links and quotas are unknown.",
+            "No report from {}: the disks, links and quotas there are unknown.",
             silent.join(", ")
         );
     }

@@ -1,6 +1,7 @@
 //! The lessons of the lab in a real browser. With `QUORATE_SCREENSHOTS=DIR`, every caption is saved as a picture.
 
 mod free_play;
+mod site;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -143,8 +144,12 @@ fn serve(root: PathBuf) -> Result<String> {
             .collect();
         let path = head.first().and_then(|line| line.split(' ').nth(1)).context("no request")?;
         let body = std::fs::read(root.join(&path[1..]))?;
-        let kind = path.rsplit('.').next().filter(|&ending| ending != "js").unwrap_or("javascript");
-        write!(stream, "HTTP/1.0 200 OK\r\nContent-Type: text/{kind}\r\n\r\n")?;
+        let kind = match path.rsplit('.').next().unwrap_or_default() {
+            "js" => "text/javascript".to_owned(),
+            "svg" => "image/svg+xml".to_owned(),
+            ending => format!("text/{ending}"),
+        };
+        write!(stream, "HTTP/1.0 200 OK\r\nContent-Type: {kind}\r\n\r\n")?;
         Ok(stream.write_all(&body)?)
     };
     std::thread::spawn(move || {
