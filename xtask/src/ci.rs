@@ -272,14 +272,14 @@ pub(crate) fn simulation(simulator: &Path, options: &[&str], count: u64) -> Resu
     Ok(program(&simulator.to_string_lossy(), &[&run, options].concat()))
 }
 
-/// The first of 10,000 seeds that no other commit uses. Another run of this commit repeats them.
+/// The first of 20,000 seeds that no other commit uses. Another run of this commit repeats them.
 pub(crate) fn first_seed() -> Result<u64> {
     first_seed_of(&program("git", &["rev-parse", "HEAD"]).output()?)
 }
 
 fn first_seed_of(commit: &str) -> Result<u64> {
     let digits = commit.get(..8).context("a commit has forty digits")?;
-    Ok(u64::from_str_radix(digits, 16)? * 10_000)
+    Ok(u64::from_str_radix(digits, 16)? * 20_000)
 }
 
 #[cfg(test)]

@@ -43,7 +43,9 @@ pub(super) const SERIES: Series = Series {
     },
 };
 
-/// The options of the simulator, and the number of seeds for each. Together they use each seed of a commit once.
+/// The night uses the seeds of a commit before this one.
+const FIRST_OWN_SEED: u64 = 10_000;
+/// The options of the simulator, and the number of seeds for each.
 const SEEDS: [(&[&str], u64); 8] = [
     (&[], 3_000),
     (&["--moves"], 1_000),
@@ -135,7 +137,8 @@ fn lives(night: &Night<'_>) -> Result<String> {
 /// Runs one row of [`SEEDS`], and reports all seeds that fail.
 fn seeds(row: usize) -> Result<String> {
     let (options, count) = SEEDS[row];
-    let first = ci::first_seed()? + SEEDS[..row].iter().map(|(_, count)| count).sum::<u64>();
+    let before: u64 = SEEDS[..row].iter().map(|(_, count)| count).sum();
+    let first = ci::first_seed()? + FIRST_OWN_SEED + before;
     let run = ["run", "--keep-going", "--first", &first.to_string(), "--seeds", &count.to_string()];
     let simulator = suite::fast_simulator()?;
     program(&simulator.to_string_lossy(), &[&run, options].concat())

@@ -12,6 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use self::bundle::Architecture;
 pub(crate) use self::bundle::{AMD64, ARM64, Bundle, LAB, STORE};
+use crate::passed::Checkout;
 use crate::run::{Steps, program, read, recreate_dir, root, target_dir, tool, write};
 use crate::{package, site};
 
@@ -22,7 +23,7 @@ Usage: cargo xtask release [--tag TAG]
 Builds the files of a release into target/dist, with their checksums. It publishes nothing: the workflow
 .github/workflows/release.yml runs this command for a tag, and publishes the result.
 
-Without a PART, it needs a clean work tree, and builds all parts. Each binary must be static, and must start.
+Without a PART, it needs committed code, and builds all parts. Each binary must be static, and must start.
 
   store       the archive with the binary, completions, manual pages and licenses; its SBOM
   deb         the Debian package of the store
@@ -142,7 +143,8 @@ pub(crate) fn task(args: &[String]) -> Result<()> {
 
 /// Checks what would otherwise fail after the long builds, or not at all. Returns the notes of this version.
 fn check(tag: Option<&str>) -> Result<String> {
-    let changes = program("git", &["status", "--porcelain"]).output()?;
+    // The qualification changes a page while it runs, so only code counts.
+    let changes = Checkout::now()?.changes.join("\n");
     ensure!(changes.is_empty(), "commit first, because the binaries name their commit\n{changes}");
     for name in ["mdbook", "lychee", "syft", "helm"] {
         tool(name, "release")?;

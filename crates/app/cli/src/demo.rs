@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use self::console::Console;
-use crate::commands::signals::stop_signal;
+use crate::commands::signals::{hang_up, stop_signal};
 use crate::exit::{Exit, Result};
 use crate::print::print_text;
 use crate::print::text::parse_duration;
@@ -99,7 +99,7 @@ impl DemoArgs {
         let mut watcher = Watcher::start(&members.endpoints(), self.writers)?;
         let console = Console::start().await.map_err(Exit::io)?;
         services::start(client::Client::new(watcher.client_config())).await.map_err(Exit::io)?;
-        let deadline = self.limit.map(|limit| Instant::now() + limit);
+        let deadline = self.limit.and_then(|limit| Instant::now().checked_add(limit));
         let tour = if self.no_tour {
             None
         } else {
@@ -109,6 +109,7 @@ impl DemoArgs {
         let shown = tokio::select! {
             shown = self.show(&mut members, &mut watcher, console, tour, plain) => shown,
             () = stop_signal() => Ok(()),
+            () = hang_up() => Ok(()),
             () = until(deadline) => Ok(()),
         };
         // `show` has dropped the screen, so the terminal is in its normal state again.
@@ -129,7 +130,7 @@ impl DemoArgs {
     ) -> Result<()> {
         let mut history = History::new(Instant::now());
         let mut output = Output::open(plain, &console, members)?;
-        let mut add_at = self.add_after.map(|after| Instant::now() + after);
+        let mut add_at = self.add_after.and_then(|after| Instant::now().checked_add(after));
         let mut opens_browser = !plain && !self.no_browser;
         let mut selected = 0;
         let mut next = Instant::now();

@@ -33,6 +33,21 @@ const ASK_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum number of addresses that a node knows only from its peers.
 const LEARNED_MAX: usize = 1024;
 
+/// For this time after it has bootstrapped a cluster, a node still gives it up for an older one. Running peers call twice a second.
+const YOUNG_FOR: Duration = Duration::from_secs(30);
+
+/// What a node does when a caller expects a member of an older cluster at its address.
+///
+/// The first node of a cluster bootstraps alone, and does so again on an empty disk. It then knows no peer that it could ask, and its
+/// clients see an empty store. But the operator may also have given up the old cluster, and forgotten one of its nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Conflict {
+    /// It has just bootstrapped, so it has next to no data. It ends, as if it had been able to ask before.
+    End,
+    /// Its data may be the current one, so only the operator can decide.
+    Report,
+}
+
 /// What a process says about itself in each handshake.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Process {
@@ -101,6 +116,8 @@ pub struct Identities {
     peers: BTreeMap<NodeId, Peer>,
     /// When this node has last asked for a list, and which peer.
     asked: Option<(Duration, NodeId)>,
+    /// Whether this process has started on an empty disk.
+    began_empty: bool,
 }
 
 fn by_node(list: Vec<PeerAddress>) -> BTreeMap<NodeId, PeerAddress> {
@@ -215,6 +232,20 @@ impl Identities {
         began_behind || peer.lacks_entries == Some(*process)
     }
 
+    /// Records that this process has started on an empty disk.
+    pub fn set_began_empty(&mut self) {
+        self.began_empty = true;
+    }
+
+    /// Decides on a caller that expects another member, or another data directory, at this address. `age` is that of this process. A node
+    /// with peers only refuses the caller: it has asked them before it started.
+    #[must_use]
+    pub fn conflict(&self, own: NodeId, age: Duration) -> Option<Conflict> {
+        let is_alone = self.list().into_keys().eq([own]);
+        let is_young = self.began_empty && age < YOUNG_FOR;
+        is_alone.then_some(if is_young { Conflict::End } else { Conflict::Report })
+    }
+
     /// The last process that has answered at the address of a member.
     #[must_use]
     pub fn process(&self, member: NodeId) -> Option<Process> {
@@ -279,6 +310,19 @@ mod tests {
         assert_eq!(versions(&all), [(1, 5), (2, 2), (3, 5), (4, 0)]);
         all.store(list(&[(1, 6), (2, 1)]), |node| node.0 == 3);
         assert_eq!(versions(&all), [(1, 6), (2, 1)]);
+    }
+
+    #[test]
+    fn only_a_node_that_has_just_bootstrapped_alone_ends_for_an_older_cluster() {
+        let at_ages =
+            |all: &Identities| [Duration::ZERO, YOUNG_FOR].map(|age| all.conflict(NodeId(1), age));
+        let mut all = Identities::default();
+        all.store(list(&[(1, 0)]), |_| false);
+        assert_eq!(at_ages(&all), [Some(Conflict::Report); 2]);
+        all.set_began_empty();
+        assert_eq!(at_ages(&all), [Some(Conflict::End), Some(Conflict::Report)]);
+        all.store(list(&[(1, 0), (2, 0)]), |_| false);
+        assert_eq!(at_ages(&all), [None; 2]);
     }
 
     #[test]

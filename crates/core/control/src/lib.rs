@@ -64,7 +64,7 @@ pub use bounds::ClockBound;
 pub use controller::{LOAD_INTERVAL, is_large, notable};
 pub use disk::memtable_flushes::{INTERVAL_IF_FULL, MemtableFlushConfig};
 pub use disk::space::{DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk, REFUSED_KEYSPACES_MAX, Space};
-pub use identities::{Identities, Objection, Process};
+pub use identities::{Conflict, Identities, Objection, Process};
 pub use jobs::error::LoadError;
 pub use jobs::loads::{Permit, Progress};
 pub use jobs::reconciliation::Reconciliation;

@@ -30,6 +30,14 @@ pub(crate) async fn stop_signal() {
     StopSignals::listen().received().await;
 }
 
+/// Waits for SIGHUP, which a process gets when its terminal closes.
+pub(crate) async fn hang_up() {
+    match signal(SignalKind::hangup()) {
+        Ok(mut signals) => signals.recv().await.unwrap_or_default(),
+        Err(_) => std::future::pending().await,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -115,6 +115,13 @@ impl Members {
         let failed = |e: std::io::Error| Exit::failed(format!("{}: {e}", self.program.display()));
         let log = File::options().create(true).append(true).open(self.log(name)).map_err(failed)?;
         let mut command = Command::new(&self.program);
+        // These may be the settings of a real node, with its data directory and its backups.
+        let is_setting = |name: &str| name.starts_with("QUORATE_") || name.starts_with("ETCD_");
+        for (name, _) in std::env::vars_os() {
+            if name.to_str().is_some_and(is_setting) {
+                command.env_remove(name);
+            }
+        }
         if self.program.file_name().is_none_or(|file| file != "etcd") {
             command.args(["start", "--listen-consul-urls", &url(ports.consul)]);
             command.args(["--listen-dns", &format!("127.0.0.1:{}", ports.dns)]);

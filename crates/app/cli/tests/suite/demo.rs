@@ -45,6 +45,8 @@ fn the_tour_creates_keyspaces_survives_a_failure_and_undoes_a_deletion() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(QUORATE);
     command.args(["demo", "--for=15m"]).env("TMPDIR", dir.path());
+    // Its nodes must not take the settings of a real one.
+    command.env("ETCD_CONFIG_FILE", "/no/such/file");
     let mut demo = Demo(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
     let mut hints = BufReader::new(demo.0.stderr.as_mut().unwrap()).lines().map(Result::unwrap);
     let hint = hints.find(|line| line.starts_with("quorate --endpoints")).unwrap();

@@ -45,13 +45,27 @@ impl Objections {
     }
 }
 
+/// See [`crate::Conflict::Report`].
+fn older_cluster(member: &str) -> Problem {
+    let text = format!(
+        "the nodes of an older cluster still run, and expect their member at the address of node {member}"
+    );
+    let remedy = format!(
+        "if {member} has lost its disk, its clients use a second store: stop it, and run `quorate node repair`. Otherwise stop the old nodes, \
+         which its log names. See \"Members have lost their data\" in docs/guides/runbooks.md"
+    );
+    Problem::new(ProblemKind::LostData, member, text, remedy)
+}
+
 fn problem(nodes: &Nodes, member: NodeId, witness: NodeId, why: Objection) -> Option<Problem> {
     // The address is right again, or a third node relays.
     if why == Objection::Unreached && nodes.is_up(member) && nodes.is_up(witness) {
         return None;
     }
     let member = nodes.get(member)?.label();
-    let witness = nodes.get(witness)?.label();
+    let Some(witness) = nodes.get(witness).map(|node| node.label()) else {
+        return (why == Objection::NewDirectory).then(|| older_cluster(&member));
+    };
     let (kind, advice, section) = match why {
         Objection::Unreached => (
             ProblemKind::WrongAddress,

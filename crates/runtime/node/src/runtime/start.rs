@@ -150,6 +150,7 @@ impl Node {
         let mut data = DataDir::open(RealDisk, &config.data_dir)?;
         refuse_unfinished(&data)?;
         refuse_etcd(&data)?;
+        let began_empty = data.identity().is_none();
         let identity = match data.identity() {
             Some(identity) => identity,
             None => bootstrap_or_join(config, &links, &mut data)?,
@@ -169,7 +170,7 @@ impl Node {
         if is_rolled_back {
             files.remove(ROLLED_BACK)?;
         }
-        run(config, data, identity, (links, ports), parts)
+        run(config, data, (identity, began_empty), (links, ports), parts)
     }
 
     /// The interface for the frontend. It uses the catalog, and [opens](Handle::keyspace) the other keyspaces.
@@ -565,7 +566,7 @@ fn shared(
 fn run(
     config: &Config,
     data: DataDir<RealDisk>,
-    identity: Identity,
+    (identity, began_empty): (Identity, bool),
     (links, ports): (Links, Vec<Port>),
     parts: Parts,
 ) -> Result<Node, StartError> {
@@ -578,6 +579,9 @@ fn run(
     let verifier =
         Verifier::open(data.side_files(), node, bootstrap::random()?, log.synced_position())?;
     verifier.identities().relocate(relocation.addresses.clone());
+    if began_empty {
+        verifier.identities().set_began_empty();
+    }
     let cluster_id = identity.cluster_id;
     let own = Arc::new(transport::Member { cluster_id, node, links: Arc::clone(&links), verifier });
     let version = data.version().stored;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use catalog::{NodeAction, NodeChange};
 use control::bootstrap::{Answer, Role};
+use control::{Conflict, Objection};
 use keyspace::{Code, Error};
 use net::{Accepted, Listener, Remote, Stream, Url, certificate_of};
 use tokio::io::{AsyncWrite, WriteHalf};
@@ -120,6 +121,9 @@ impl PeerListener {
         let Member { cluster_id, node, ref verifier, .. } = *self.own;
         let mut welcome = Welcome { cluster_id, from: verifier.own, ..Default::default() };
         let refusal = hello::refusal(&hello, cluster_id, node);
+        if refusal.is_some() || hello.has_new_directory == Some(verifier.own.id) {
+            self.notice_older_cluster(&hello, &stream);
+        }
         let of_tenant = of_tenant(&stream);
         welcome.refuses_certificate = of_tenant.is_some();
         if let Some(refusal) = of_tenant.or(refusal) {
@@ -155,7 +159,7 @@ impl PeerListener {
                 bootstrap::respond(&self.own.links, hello, |question| self.admit(question)).await;
         } else if self.inbound.was_removed(from) {
             welcome.removed = true;
-        } else if verifier.is_accused_by(&hello) {
+        } else if hello.accused == Some(verifier.own.id) {
             verifier.set_rolled_back();
             welcome.refusal = "its disk was rolled back".to_owned();
         } else if verifier.urls(from).is_none() {
@@ -173,6 +177,28 @@ impl PeerListener {
         }
         timeout(HELLO_TIMEOUT, hello::answer(&mut stream, &welcome)).await??;
         Ok(None)
+    }
+
+    /// Handles a caller that expects another member at this address, or this one with another data directory. See [`Conflict`].
+    fn notice_older_cluster(&self, hello: &Hello, stream: &Stream) {
+        let Member { node, ref verifier, .. } = *self.own;
+        let from = NodeId(hello.from.member);
+        // A purpose of a later release also reads as `Messages`, so this compares the number.
+        let is_member = hello.purpose == Purpose::Messages as i32
+            && of_tenant(stream).is_none()
+            && self.wrong_certificate(hello, stream).is_none()
+            && !self.inbound.was_removed(from);
+        if !is_member {
+            return;
+        }
+        let conflict = verifier.identities().conflict(node, self.transport.began.elapsed());
+        let Some(conflict) = conflict else { return };
+        let its_urls = format!("{:.200}", hello.peer_urls.join(","));
+        tracing::warn!(its_urls, "a node of an older cluster expects its member at this address");
+        match conflict {
+            Conflict::End => verifier.set_rolled_back(),
+            Conflict::Report => self.inbound.objected(node, from, Objection::NewDirectory),
+        }
     }
 
     /// The refusal for a caller whose release cannot run in this cluster. A removed member learns of its removal instead.

@@ -9,7 +9,6 @@ use control::{Identities, Objection, Process};
 use net::Url;
 use tokio::sync::watch;
 
-use super::hello::Hello;
 use super::incarnations::Incarnations;
 use crate::NodeId;
 use crate::side_files::{ROLLED_BACK, SideFiles};
@@ -123,15 +122,6 @@ impl Verifier {
     pub(super) fn with_new_directory(&self, member: NodeId) -> Option<u64> {
         let process = self.identities().process(member)?;
         (self.incarnations.of(member)? != process.incarnation).then_some(process.id)
-    }
-
-    /// Whether a caller has found that this process lacks the data of its member, so that it must end.
-    pub(super) fn is_accused_by(&self, hello: &Hello) -> bool {
-        // The first node of a cluster bootstraps alone, and does so again on an empty disk. It then knows no peer that it could ask, and
-        // would serve an empty store without any problem. With peers of its own it continues: their cluster may be the one in use.
-        let is_alone = || self.identities().list().into_keys().eq([NodeId(self.own.member)]);
-        let own = Some(self.own.id);
-        hello.accused == own || (hello.has_new_directory == own && is_alone())
     }
 
     /// Stores that a peer has found this node's disk rolled back, and ends all connections. Blocks for a sync.

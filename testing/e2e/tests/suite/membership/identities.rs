@@ -152,6 +152,33 @@ fn a_first_node_that_has_lost_its_disk_ends_and_is_repaired() -> Result<()> {
     eventually("the repair", || run(&second, &repair))?;
     node.restart()?;
     ensure!(eventually("the repaired node", || run(&first, "get key"))? == "key\nold");
+
+    // Now its peers know it by another id than the one that its options give it.
+    node.kill()?;
+    node.wipe()?;
+    start_and_expect_end(node)
+}
+
+/// The operator may have given up the old cluster, so the node must not end.
+#[test]
+#[ignore = "ci: starts a cluster"]
+fn a_first_node_that_has_served_again_reports_its_old_peer() -> Result<()> {
+    let mut cluster = e2e::cluster::Cluster::start(&e2e::tools::quorate()?, 1)?;
+    let first = cluster.endpoints();
+    let token = format!("--join-token={}", run(&first, "node token")?);
+    cluster.join(cluster.joining_node("m2", &[&token])?)?.wait_ready()?;
+    cluster.servers.iter_mut().try_for_each(Server::kill)?;
+    let [node, old] = &mut cluster.servers[..] else { unreachable!("there are two nodes") };
+    node.wipe()?;
+    node.restart()?;
+    eventually("a write", || run(&first, "put key new"))?;
+    node.terminate()?;
+    node.restart()?;
+    old.restart()?;
+    status(&first, "the nodes of an older cluster still run", true)?;
+    old.kill()?;
+    status(&first, "older cluster", false)?;
+    ensure!(run(&first, "get key")? == "key\nnew");
     Ok(())
 }
 
