@@ -318,6 +318,9 @@ impl Stream {
         let proposed = self.proposal.take().and_then(|(request, _)| request.protected_revision);
         let progress = row.as_ref().map(|row| row.progress.clone()).unwrap_or_default();
         if proposed.is_none_or(|own| own.progress != progress) {
+            // The row is not from this stream: for example, a former leader has forwarded it. It may release the changes that an
+            // upload of this stream was reading, so the failure of that upload does not break the chain.
+            self.broken = None;
             self.cancel();
             // Treat an invalid row as empty progress. That belongs to no archive, so a new chain begins.
             let is_possible = |found: &Progress| {

@@ -34,6 +34,22 @@ fn every_revision_and_time_is_restored_despite_failures() {
     }
 }
 
+/// The journal of the new leader's upload is gone when the former leader's plan is applied. That is no reason for a new chain.
+#[test]
+fn a_plan_that_the_former_leader_forwards_causes_no_gap() {
+    let mut world = World::with(1, Limits::default());
+    world.put("before");
+    world.idle(3);
+    world.put("uploaded");
+    world.idle(1);
+    world.transfer_leadership_with_plan();
+    world.idle(5);
+    assert_eq!(world.verify(), Ok(1), "there is no gap");
+    for (revision, expected) in world.by_revision.clone() {
+        assert_eq!(world.restore(Moment::Revision(revision)), Ok(expected), "revision {revision}");
+    }
+}
+
 #[test]
 fn an_earlier_moment_knows_the_last_revision() {
     let mut world = World::new(1);

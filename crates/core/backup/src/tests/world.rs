@@ -70,6 +70,8 @@ pub(super) struct World {
     pub(super) refused: Option<&'static str>,
     /// Failed requests that take effect later.
     late: Vec<StoreRequest>,
+    /// During a transfer of the leadership: the requests that wait for the next leader.
+    waiting: Option<Vec<Request>>,
     /// All reports so far.
     sent: Vec<Report>,
     pub(super) by_revision: BTreeMap<i64, Contents>,
@@ -123,6 +125,7 @@ impl World {
             failures: 0.0,
             refused: None,
             late: Vec::new(),
+            waiting: None,
             sent: Vec::new(),
             by_revision: BTreeMap::new(),
             by_time: BTreeMap::new(),
@@ -153,6 +156,22 @@ impl World {
             Author { recovery_epoch: self.recovery_epoch, term: self.term, process: 1 },
         );
         self.assign();
+    }
+
+    /// The leader makes its next plan during a transfer. So the new leader receives it, after it has begun to upload the previous plan again.
+    pub(super) fn transfer_leadership_with_plan(&mut self) {
+        self.waiting = Some(Vec::new());
+        while self.waiting.as_ref().is_some_and(Vec::is_empty) {
+            self.put("during the transfer");
+            self.tick();
+        }
+        let forwarded = self.waiting.take().unwrap();
+        self.elect();
+        self.reconcile_stream();
+        assert_eq!(self.coroutines.len(), 1, "the new leader uploads");
+        for request in forwarded {
+            self.execute(request);
+        }
     }
 
     pub(super) fn assign(&mut self) {
@@ -298,7 +317,10 @@ impl World {
             };
             for action in self.streams.reconcile(self.now, range, &leader).unwrap() {
                 match action {
-                    Action::Propose(request) => self.execute(Request::Protect(request)),
+                    Action::Propose(request) => match &mut self.waiting {
+                        Some(waiting) => waiting.push(Request::Protect(request)),
+                        None => self.execute(Request::Protect(request)),
+                    },
                     Action::Run(.., coroutine) => {
                         self.coroutines.push((coroutine, EffectResult::Continue))
                     }
