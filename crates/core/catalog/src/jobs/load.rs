@@ -321,7 +321,10 @@ pub(super) fn next_step(
         let is_gone =
             nodes.iter().find(|node| node.id == loader).is_none_or(|node| node.health >= gone);
         // broken WaitsForDeadLoader: let is_gone = false;
-        if is_gone && !range.placement.has_quorum(nodes) {
+        // A loaded range gets its voters one by one. With two of them, it also loses its quorum with the second.
+        let has_lost_voter =
+            load.is_loaded && !range.placement.has_quorum_where(nodes, |node| node.health < gone);
+        if (is_gone || has_lost_voter) && !range.placement.has_quorum(nodes) {
             return retry(editor, keyspace, load, Error::LoadInterrupted.to_string());
         }
     }

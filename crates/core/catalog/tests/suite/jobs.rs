@@ -2,6 +2,7 @@
 
 use catalog::{Job, JobAction, JobChange, JobState, Replacement, Work};
 use multiraft::RangeId;
+use placement::Placement;
 
 use super::*;
 
@@ -192,4 +193,27 @@ fn a_split_load_begins_again_if_the_node_of_any_range_fails() {
         assert_eq!((next.attempts, next.written, next.loaders.len()), (2, 0, 7), "{written}");
         assert!(!next.loaders.contains(&9));
     }
+}
+
+/// The range gets its voters one by one. With two of them, the loss of either costs its quorum, and the node could not even be removed.
+#[test]
+fn a_load_begins_again_if_the_node_of_its_second_voter_fails() {
+    let mut leader = cluster(&THREE, Limits::default());
+    let id = leader.begin_load("a").unwrap();
+    complete_load(&mut leader, id);
+    let loader = load(&leader, id).node;
+    let second = THREE.into_iter().find(|&node| node != loader && node != LEADER).unwrap();
+    let range = leader.range("a");
+    let replicas = Placement::bootstrapped(&[loader, second]).replicas;
+    let with_second = Placement { created: 2, replicas, ..range.placement.clone() };
+    leader.step(&range, RangeStep::Plan(with_second));
+    assert_eq!(leader.range("a").placement.serving().count(), 2);
+
+    for (health, attempts) in [(Health::Silent, 1), (Health::Down, 2)] {
+        leader.facts.conditions.insert(second, (health, Disk::Ample));
+        advance(&mut leader);
+        advance(&mut leader);
+        assert_eq!(load(&leader, id).attempts, attempts, "{health:?}");
+    }
+    assert!(leader.range("a").placement.on(second).is_none());
 }
