@@ -17,6 +17,7 @@
 //! - [`follow`]: a keyspace that follows an etcd or another cluster, and a proxy that delays its freeze.
 //! - [`lives`]: one accident after the other, with backups, recoveries and standbys.
 //! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
+//! - [`kubernetes`], [`counter`]: a real API server with clients, and workers that write under a lock.
 //! - [`traffic`]: clients that stay with one node, and notice every failure.
 //! - [`disk`], [`network`]: a small file system that tests can fill, slow syncs, wrong data, and links that tests can cut.
 //! - [`namespaces`]: runs a test in its own network, and creates hosts there.
@@ -34,12 +35,14 @@ pub mod blackbox;
 pub mod certificates;
 pub mod chains;
 pub mod consul;
+pub mod counter;
 pub mod counts;
 pub mod ctl;
 pub mod differential;
 pub mod disk;
 pub mod follow;
 pub mod hostile;
+pub mod kubernetes;
 pub mod lives;
 pub mod namespaces;
 pub mod network;

@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use launch::http::{self, Connection, Response};
-use rustls::pki_types::CertificateDer;
+use net::tls::Identity;
 use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
 use tokio_rustls::TlsConnector;
@@ -59,6 +60,7 @@ impl Answer {
 pub struct Client {
     address: SocketAddr,
     ca_file: Option<PathBuf>,
+    identity: Option<Identity>,
     headers: BTreeMap<String, String>,
     connection: Option<Connection>,
 }
@@ -68,13 +70,20 @@ impl Client {
     #[must_use]
     pub fn new(address: SocketAddr) -> Self {
         let headers = BTreeMap::from([("host".to_owned(), address.to_string())]);
-        Self { address, ca_file: None, headers, connection: None }
+        Self { address, ca_file: None, identity: None, headers, connection: None }
     }
 
     /// Uses TLS, and trusts this authority.
     #[must_use]
     pub fn with_tls(mut self, ca_file: PathBuf) -> Self {
         self.ca_file = Some(ca_file);
+        self
+    }
+
+    /// Presents a certificate, if it uses TLS.
+    #[must_use]
+    pub fn with_identity(mut self, identity: Identity) -> Self {
+        self.identity = Some(identity);
         self
     }
 
@@ -154,8 +163,14 @@ impl Client {
         roots.add(CertificateDer::from_pem_file(ca_file)?)?;
         let config = ClientConfig::builder_with_provider(crate::chains::provider())
             .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+            .with_root_certificates(roots);
+        let config = match &self.identity {
+            Some(Identity { cert_file, key_file }) => config.with_client_auth_cert(
+                vec![CertificateDer::from_pem_file(cert_file)?],
+                PrivateKeyDer::from_pem_file(key_file)?,
+            )?,
+            None => config.with_no_client_auth(),
+        };
         let connector = TlsConnector::from(Arc::new(config));
         let name = self.address.ip().into();
         Connection::open(async move { Ok(connector.connect(name, socket.await?).await?) }, TIMEOUT)

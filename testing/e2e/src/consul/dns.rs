@@ -1,4 +1,7 @@
-//! Builds DNS queries for services.
+//! Builds and sends DNS queries for services.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
 
 use anyhow::Result;
 use simple_dns::rdata::OPT;
@@ -21,4 +24,21 @@ pub fn query(name: &str, kind: TYPE, edns_bytes: Option<u16>) -> Result<Vec<u8>>
         version: 0,
     });
     Ok(packet.build_bytes_vec()?)
+}
+
+/// Sends a query from the address `source`, and returns the reply. The socket is connected, so it ignores a reply from another address.
+pub fn ask_over_udp(
+    source: &str,
+    server: SocketAddr,
+    query: &[u8],
+    timeout: Duration,
+) -> Result<Vec<u8>> {
+    let socket = UdpSocket::bind((source, 0))?;
+    socket.connect(server)?;
+    socket.set_read_timeout(Some(timeout))?;
+    socket.send(query)?;
+    let mut reply = vec![0; 65_536];
+    let len = socket.recv(&mut reply)?;
+    reply.truncate(len);
+    Ok(reply)
 }

@@ -20,7 +20,7 @@ use tempfile::TempDir;
 
 pub use self::balanced::{Balanced, start_haproxy};
 pub use self::client::{Answer, Client};
-pub use self::dns::query;
+pub use self::dns::{ask_over_udp, query};
 pub use self::service::Service;
 use crate::certificates::Files;
 use crate::cluster::Cluster;

@@ -207,11 +207,16 @@ impl Connection {
         Ok(lines)
     }
 
+    /// Returns the oldest revision that is not compacted. The keyspace must have had a write or a compaction.
+    pub fn oldest_revision(&self) -> Result<i64> {
+        let first: pb::WatchResponse = self.watch(ALL, ALL, 1)?.receive()?;
+        Ok(first.compact_revision.max(1))
+    }
+
     /// Describes the keys at the oldest revision, and all later events.
     fn history(&self) -> Result<Vec<String>> {
         let last = self.revision()?;
-        let first: pb::WatchResponse = self.watch(ALL, ALL, 1)?.receive()?;
-        let mut revision = first.compact_revision.max(1);
+        let mut revision = self.oldest_revision()?;
         let mut lines = vec![format!("the history begins at {revision}")];
         lines.extend(self.read_all(revision)?.kvs.iter().map(|kv| format!("oldest {kv:?}")));
         let mut watch = self.watch(ALL, ALL, revision + 1)?;

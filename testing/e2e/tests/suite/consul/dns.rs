@@ -5,23 +5,15 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use e2e::consul::{Client, Reference, Site, free_address, query};
+use e2e::consul::{Client, Reference, Site, ask_over_udp, free_address, query};
 use e2e::server::{http_get, wait_for};
 use e2e::shell::TIMEOUT;
 use serde_json::{Value, json};
 use simple_dns::TYPE::{A, AAAA, SRV};
 use simple_dns::{Packet, PacketFlag, RCODE, ResourceRecord};
 
-/// The socket is connected, so it ignores a reply from another address.
 fn udp_from(source: &str, server: SocketAddr, query: &[u8]) -> Result<Vec<u8>> {
-    let socket = UdpSocket::bind((source, 0))?;
-    socket.connect(server)?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
-    socket.send(query)?;
-    let mut reply = vec![0; 65_536];
-    let len = socket.recv(&mut reply)?;
-    reply.truncate(len);
-    Ok(reply)
+    ask_over_udp(source, server, query, TIMEOUT)
 }
 
 fn udp(server: SocketAddr, query: &[u8]) -> Result<Vec<u8>> {

@@ -3,12 +3,11 @@
 use anyhow::{Context as _, Result, ensure};
 use e2e::certificates::Files;
 use e2e::cluster::Cluster;
+use e2e::kubernetes::ApiServer;
 use e2e::pods::chart::{CHART, NAMESPACE, Objects, helm, items, text};
 use e2e::shell::{check, json, output, refused};
 use e2e::tools::quorate;
 use serde_json::json;
-
-use crate::ecosystem::kubernetes::ApiServer;
 
 /// The options that need no other software in the cluster, and those that do.
 const OWN_SECRETS: &str = "--set cluster.existingSecret=a,auth.existingSecret=b,tls.serverSecret=c,tls.peerSecret=d \

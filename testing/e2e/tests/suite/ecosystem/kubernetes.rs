@@ -8,245 +8,33 @@
 //!
 //! `QUORATE_ROUNDS` is the number of kills or splits. During splits, no call may fail, and no cache may be rebuilt.
 
-use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::fs;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::certificates::Files;
 use e2e::cluster::{Cluster, own_hosts};
+use e2e::kubernetes::{
+    ApiServer, NAMESPACES, Seen, Watch, judge, new_pod, revision, write_and_list,
+};
 use e2e::ports;
 use e2e::server::{Server, wait_for};
-use e2e::shell::{Running, TIMEOUT, check, json, output, run};
-use e2e::tools::{kube_apiserver, quorate};
-use serde_json::{Value, json};
+use e2e::shell::{TIMEOUT, check, json, output, run};
+use e2e::tools::quorate;
+use serde_json::json;
 
 const NODES: usize = 5;
-pub(crate) const NAMESPACES: [&str; 4] = ["a", "b", "c", "d"];
 /// The last one divides a namespace.
 const BOUNDARIES: &str = "/registry/leases/,/registry/namespaces/,/registry/pods/,/registry/secrets/,\
                           /registry/pods/b/,/registry/pods/c/,/registry/pods/d/,/registry/pods/d/p2";
 /// The number of acknowledged writes that a round waits for: with the node down, and again after its restart.
 const WRITES_PER_STEP: usize = 60;
 
-/// The revision of each pod, by namespace and name.
-type Pods = BTreeMap<String, u64>;
-
-pub(crate) fn revision(object: &Value) -> Result<u64> {
-    let text = object["metadata"]["resourceVersion"].as_str();
-    Ok(text.with_context(|| format!("no resourceVersion: {object}"))?.parse()?)
-}
-
-fn name(pod: &Value) -> String {
-    format!("{}/{}", pod["metadata"]["namespace"], pod["metadata"]["name"])
-}
-
-pub(crate) struct ApiServer {
-    _process: Running,
-    pub(crate) port: u16,
-    log: PathBuf,
-}
-
-impl ApiServer {
-    pub(crate) fn start(files: &Files, endpoints: &str, has_cache: bool) -> Result<Self> {
-        let port = ports::free()?;
-        let flags = files.flags(&format!(
-            "--etcd-servers={endpoints} --etcd-cafile=@ca.crt --etcd-certfile=@apiserver.crt --etcd-keyfile=@apiserver.key \
-             --etcd-compaction-interval=30s --watch-cache={has_cache} --bind-address=127.0.0.1 --secure-port={port} \
-             --advertise-address=192.0.2.1 --service-cluster-ip-range=10.0.0.0/24 --tls-cert-file=@server.crt \
-             --tls-private-key-file=@server.key --token-auth-file=@tokens --service-account-issuer=test \
-             --service-account-key-file=@server.crt --service-account-signing-key-file=@server.key \
-             --disable-admission-plugins=ServiceAccount"
-        ));
-        let log = files.path(&format!("apiserver-{port}.log"));
-        let mut command = Command::new(kube_apiserver()?);
-        let process =
-            command.args(flags).stdin(Stdio::null()).stderr(File::create(&log)?).spawn()?;
-        let server = Self { _process: Running(process), port, log };
-        let is_ready = || {
-            std::thread::sleep(Duration::from_millis(200));
-            output(&mut server.curl("/readyz")).ok()
-        };
-        wait_for("the API server", 2 * TIMEOUT, is_ready).with_context(|| server.log())?;
-        Ok(server)
-    }
-
-    pub(crate) fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_default()
-    }
-
-    pub(crate) fn cache_initializations(&self) -> Result<Vec<String>> {
-        let metrics = output(&mut self.curl("/metrics"))?;
-        let is_wanted =
-            |line: &&str| line.starts_with("apiserver_watch_cache_initializations_total");
-        Ok(metrics.lines().filter(is_wanted).map(str::to_owned).collect())
-    }
-
-    pub(crate) fn create_namespaces(&self) -> Result<()> {
-        for name in NAMESPACES {
-            self.send("POST", "/api/v1/namespaces", &json!({ "metadata": { "name": name } }))?;
-        }
-        Ok(())
-    }
-
-    pub(crate) fn caches_rebuilt_since(&self, initializations: &[String]) -> Result<Vec<String>> {
-        let mut rebuilt = self.cache_initializations()?;
-        // A cache may be slow to begin, and service accounts have two.
-        rebuilt.retain(|line| !line.ends_with(" 1") && !initializations.contains(line));
-        Ok(rebuilt)
-    }
-
-    pub(crate) fn curl(&self, path: &str) -> Command {
-        let mut command = Command::new("curl");
-        command.args([
-            "--silent",
-            "--insecure",
-            "--no-buffer",
-            "--fail-with-body",
-            "--noproxy",
-            "*",
-        ]);
-        command.args(["--header", "Authorization: Bearer admin"]);
-        command.arg(format!("https://127.0.0.1:{}{path}", self.port));
-        command
-    }
-
-    pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
-        let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
-        let header = format!("Content-Type: application/{kind}");
-        let arguments = ["--request", method, "--header", &header, "--data", &body.to_string()];
-        json(output(self.curl(path).args(arguments)))
-    }
-
-    /// Lists all pods in pages of this size, or with 0 at once.
-    pub(crate) fn list(&self, limit: usize) -> Result<(u64, Pods)> {
-        let (mut pods, mut next) = (Pods::new(), String::new());
-        loop {
-            let path = format!("/api/v1/pods?limit={limit}&continue={next}");
-            let page = json(output(&mut self.curl(&path)))?;
-            for pod in page["items"].as_array().context("no items")? {
-                pods.insert(name(pod), revision(pod)?);
-            }
-            match page["metadata"]["continue"].as_str() {
-                Some(token) => token.clone_into(&mut next),
-                None => return Ok((revision(&page)?, pods)),
-            }
-        }
-    }
-}
-
-#[derive(Debug, PartialEq)]
-pub(crate) struct Event {
-    pub(crate) revision: u64,
-    pod: String,
-    is_deletion: bool,
-}
-
-/// One watch of all pods. The test fails if the API server ends it.
-pub(crate) struct Watch {
-    _process: Running,
-    file: PathBuf,
-}
-
-impl Watch {
-    pub(crate) fn start(server: &ApiServer, after: u64) -> Result<Self> {
-        let file = server.log.with_extension("events");
-        let mut curl = server.curl(&format!("/api/v1/pods?watch=1&resourceVersion={after}"));
-        let process = curl.stdin(Stdio::null()).stdout(File::create(&file)?).spawn()?;
-        Ok(Self { _process: Running(process), file })
-    }
-
-    fn events(&self) -> Result<Vec<Event>> {
-        let text = fs::read_to_string(&self.file)?;
-        let parse = |line| {
-            let event: Value = serde_json::from_str(line)?;
-            let (pod, is_deletion) = (name(&event["object"]), event["type"] == "DELETED");
-            Ok(Event { revision: revision(&event["object"])?, pod, is_deletion })
-        };
-        text.split_inclusive('\n').filter(|line| line.ends_with('\n')).map(parse).collect()
-    }
-
-    pub(crate) fn events_up_to(&self, last: u64) -> Result<Vec<Event>> {
-        let is_complete =
-            |events: &Vec<Event>| events.last().is_some_and(|event| event.revision >= last);
-        wait_for("the last event", TIMEOUT, || self.events().ok().filter(is_complete))
-            .with_context(|| format!("{:?}", self.events().map(|mut events| events.pop())))
-    }
-}
-
-/// What the clients have seen.
-#[derive(Default)]
-pub(crate) struct Seen {
-    /// The revisions of the acknowledged writes.
-    pub(crate) writes: Vec<u64>,
-    /// The highest of them at the beginning of each list, its revision, and its pods.
-    lists: Vec<(u64, u64, Pods)>,
-    pub(crate) failures: Vec<String>,
-}
-
 fn work(servers: &[ApiServer], namespace: &str, seen: &Mutex<Seen>, is_over: &AtomicBool) {
     for step in (0..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
         write_and_list(servers, namespace, step, seen);
     }
-}
-
-/// Consecutive steps create, change and delete five pods in turn. Each lists all pods after its write.
-pub(crate) fn write_and_list(
-    servers: &[ApiServer],
-    namespace: &str,
-    step: usize,
-    seen: &Mutex<Seen>,
-) {
-    let all = format!("/api/v1/namespaces/{namespace}/pods");
-    let seen = || seen.lock().expect("no client panics");
-    let (pod, writer) = (format!("p{}", step % 5), &servers[step % 2]);
-    let written = match step / 5 % 4 {
-        0 => writer.send("POST", &all, &new_pod(&pod)),
-        3 => writer.send("DELETE", &format!("{all}/{pod}"), &json!({ "gracePeriodSeconds": 0 })),
-        _ => {
-            let change = json!({ "metadata": { "labels": { "step": step.to_string() } } });
-            writer.send("PATCH", &format!("{all}/{pod}"), &change)
-        }
-    };
-    match written.and_then(|pod| revision(&pod)) {
-        Ok(revision) => seen().writes.push(revision),
-        Err(error) => seen().failures.push(error.to_string()),
-    }
-    let acknowledged = seen().writes.iter().copied().max().unwrap_or(0);
-    match servers[step / 2 % 2].list([0, 0, 7][step % 3]) {
-        Ok((revision, pods)) => seen().lists.push((acknowledged, revision, pods)),
-        Err(error) => seen().failures.push(error.to_string()),
-    }
-}
-
-pub(crate) fn new_pod(name: &str) -> Value {
-    json!({ "metadata": { "name": name }, "spec": { "containers": [{ "name": "c", "image": "i" }] } })
-}
-
-pub(crate) fn judge(seen: &Seen, events: &[Event]) -> Result<()> {
-    ensure!(
-        events.is_sorted_by(|one, next| one.revision < next.revision),
-        "events are out of order"
-    );
-    for write in &seen.writes {
-        ensure!(events.iter().any(|event| event.revision == *write), "the event {write} is lost");
-    }
-    for (acknowledged, revision, pods) in &seen.lists {
-        ensure!(revision >= acknowledged, "a list has {revision}, after a write at {acknowledged}");
-        let mut expected = Pods::new();
-        for event in events.iter().take_while(|event| event.revision <= *revision) {
-            match event.is_deletion {
-                true => expected.remove(&event.pod),
-                false => expected.insert(event.pod.clone(), event.revision),
-            };
-        }
-        ensure!(*pods == expected, "the list at {revision} has {pods:?} instead of {expected:?}");
-    }
-    Ok(())
 }
 
 /// The nodes, with the keyspace `prod` on a port of its own.
@@ -454,16 +242,4 @@ fn run_clients(splits: bool) -> Result<()> {
     let is_undisturbed = failures == 0 && !caches.is_empty() && rebuilt.is_empty();
     ensure!(is_undisturbed || !splits, "{rebuilt:#?}\n{}", servers[0].log());
     Ok(())
-}
-
-#[test]
-fn the_judge_notices_lost_events_and_stale_lists() {
-    let event = |revision| Event { revision, pod: "p".into(), is_deletion: false };
-    let judged = |list: (u64, u64), events: &[Event]| {
-        let lists = vec![(3, list.0, Pods::from([("p".into(), list.1)]))];
-        judge(&Seen { writes: vec![3], lists, failures: Vec::new() }, events).is_ok()
-    };
-    assert!(judged((3, 3), &[event(2), event(3)]));
-    assert!(!judged((3, 3), &[event(3), event(2)]) && !judged((3, 2), &[event(2)]));
-    assert!(!judged((2, 2), &[event(2), event(3)]) && !judged((3, 2), &[event(2), event(3)]));
 }

@@ -1,6 +1,6 @@
 //! Unmodified programs and clients that were written for etcd.
 
 mod clients;
-pub(crate) mod kubernetes;
+mod kubernetes;
 mod patroni;
 mod proxies;

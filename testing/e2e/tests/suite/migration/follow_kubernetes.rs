@@ -9,14 +9,13 @@ use std::sync::{Arc, Mutex, RwLock};
 use anyhow::{Context, Result, ensure};
 use e2e::certificates::Files;
 use e2e::follow::{KEYSPACE, Migration, Side, eventually, fails};
+use e2e::kubernetes::{
+    ApiServer, Event, NAMESPACES, Seen, Watch, judge, new_pod, revision, write_and_list,
+};
 use e2e::server::wait_for;
 use e2e::shell::TIMEOUT;
 use e2e::tools::Version;
 use serde_json::json;
-
-use crate::ecosystem::kubernetes::{
-    ApiServer, Event, NAMESPACES, Seen, Watch, judge, new_pod, revision, write_and_list,
-};
 
 const WRITES_PER_STEP: usize = 60;
 
