@@ -48,7 +48,7 @@ Checks and tests:
   variants [--write]           whether our checkers catch known mistakes (--write: docs/internals/verification.md)
   fuzz [TARGET...] [--seconds N] [--keep]
                                every decoder under libFuzzer (--help)
-  blackbox [--seed S] [--minutes M] [--members 3..6] [--keyspace yes] [--ranges N] | blackbox regions | blackbox judge FILE...
+  blackbox [--seed S] [--minutes M] [--members 3..6] [--keyspace yes] [--ranges N] [--everything yes] | blackbox regions | blackbox judge FILE...
                                real processes under real faults; needs root (--help)
   differential [--requests N] [--seed S] [--users simple|jwt] [--ranges one|many|changing] [--split default] [--replay STEPS]
                                random requests to a real etcd and to Quorate; all responses are compared

@@ -58,7 +58,7 @@ const FOR_PUBLISHED_BINARY: [&str; 4] = [
 type Job = (&'static str, fn(&Night<'_>) -> Result<String>);
 
 /// The jobs that need no long build. The jobs that consist of tests are in [`test_jobs`].
-const JOBS: [Job; 8] = [
+const JOBS: [Job; 9] = [
     ("broken variants", |night| Ok(format!("{} caught", variants::run(night.suite, true)?))),
     ("seeds of the Raft core", |night| night.raft_seeds()),
     ("faults on real processes", |night| night.faults(&["--members", "3"], "3 members")),
@@ -67,6 +67,9 @@ const JOBS: [Job; 8] = [
     }),
     ("faults in a split keyspace", |night| {
         night.faults(&["--members", "6", "--ranges", "12"], "12 ranges on 6 nodes")
+    }),
+    ("faults with everything at once", |night| {
+        night.faults(&["--everything", "yes"], "all features on 3 nodes")
     }),
     ("plain cargo test", |_| {
         // Here the tests of a crate share one process, unlike in all other tasks.

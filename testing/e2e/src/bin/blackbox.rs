@@ -11,7 +11,7 @@ use e2e::tools::subject;
 
 const HELP: &str = "\
 Usage: cargo xtask blackbox [--seed S] [--minutes M] [--members 3..6] [--out DIR] [--keep yes]
-                            [--only KIND] [--lie yes] [--compare no] [--keyspace yes] [--ranges N]
+                            [--only KIND] [--lie yes] [--compare no] [--keyspace yes] [--ranges N] [--everything yes]
        cargo xtask blackbox regions
        cargo xtask blackbox judge FILE...
 
@@ -27,9 +27,12 @@ history of an earlier run again. `regions` measures keyspaces with placement rul
   --compare no  start members without --initial-corrupt-check, which detects flipped bits in the pages of the state
   --keyspace yes  let the clients use a keyspace with three replicas, and let new nodes join with a token
   --ranges N    the same, with a keyspace of 2 to 100 data ranges
+  --everything yes  use all features at once, on 3 or 5 members: TLS, users, Kubernetes, tenants, backups, a standby,
+                guards and services. Also checks that memory, descriptors, threads and disk space level off
   --lie yes     let fdatasync return success without syncing; such a run must fail
 
-Needs root, iproute2, iptables, e2fsprogs, util-linux and a C compiler.
+Needs root, iproute2, iptables, e2fsprogs, util-linux and a C compiler; --everything also curl and kube-apiserver.
+QUORATE_BIN selects the server. With a statically linked one, the run leaves out sync errors and clock jumps.
 ";
 
 fn main() -> ExitCode {
@@ -95,6 +98,7 @@ fn options(args: &[String]) -> Result<Options> {
         lie: false,
         compare: true,
         ranges: 0,
+        everything: false,
     };
     let mut args = args.iter();
     while let Some(name) = args.next() {
@@ -113,6 +117,7 @@ fn options(args: &[String]) -> Result<Options> {
             "--compare" => options.compare = value != "no",
             "--keyspace" => options.ranges = options.ranges.max((value == "yes").into()),
             "--ranges" => options.ranges = value.parse().context("--ranges")?,
+            "--everything" => options.everything = value == "yes",
             "--lie" => options.lie = value == "yes",
             "--keep" => options.keep = value == "yes",
             _ => bail!("there is no option {name:?}\n\n{HELP}"),
@@ -120,6 +125,12 @@ fn options(args: &[String]) -> Result<Options> {
     }
     ensure!((3..=6).contains(&options.members), "--members must be from 3 to 6");
     ensure!(options.ranges <= 100, "--ranges must be at most 100");
+    if options.everything {
+        ensure!([3, 5].contains(&options.members), "--everything needs 3 or 5 members");
+        ensure!(options.ranges == 0, "--everything creates its own keyspaces and ranges");
+        // The certificates are valid for a day.
+        ensure!(options.minutes <= 20.0 * 60.0, "--everything runs for at most 20 hours");
+    }
     let bounded = options.minutes > 0.0 && options.minutes <= 24.0 * 60.0;
     ensure!(bounded, "--minutes must be more than 0 and at most a day");
     Ok(options)

@@ -187,6 +187,8 @@ pub fn failure(message: &str) -> Option<Failure> {
         _ if needs_login(message) => Failure::Other(message.to_owned()),
         // No connection could be opened, so the request was never sent.
         _ if message.contains("tcp connect error") => Failure::Other(message.to_owned()),
+        // The connector for TLS reports this without a prefix.
+        "Connection refused (os error 111)" => Failure::Other(message.to_owned()),
         _ => return None,
     })
 }

@@ -49,7 +49,7 @@ impl Testbed {
             Kind::Replace => {
                 let slots = self.slots();
                 let victim = self.rng.choose(&slots);
-                self.replace(victim).await?;
+                self.replace(self.without_spared(vec![victim])[0]).await?;
             }
             Kind::Snapshot => self.snapshot().await?,
             Kind::Compact => self.compact().await?,
@@ -114,6 +114,22 @@ impl Testbed {
         }
         let slots = self.slots();
         self.rng.choose(&slots)
+    }
+
+    /// Like [`Testbed::one_victim`], for a fault that may end the process.
+    async fn one_victim_to_end(&mut self) -> Slot {
+        let victim = self.one_victim().await;
+        self.without_spared(vec![victim])[0]
+    }
+
+    /// Removes the spared member. If it is the only victim, the next member takes its place.
+    fn without_spared(&self, mut victims: Vec<Slot>) -> Vec<Slot> {
+        let Some(spared) = self.spared else { return victims };
+        victims.retain(|slot| *slot != spared);
+        if victims.is_empty() {
+            victims.push(spared % self.members.len() + 1);
+        }
+        victims
     }
 
     fn dropped_packets(&self) -> Result<u64> {
@@ -224,6 +240,7 @@ impl Testbed {
 
     async fn kill(&mut self) -> Result<()> {
         let victims = self.victims().await;
+        let victims = self.without_spared(victims);
         let mut killed = 0;
         for slot in &victims {
             let status = self.member(*slot).kill()?.context("a member to be killed did not run")?;
@@ -264,6 +281,7 @@ impl Testbed {
         // If all members fail, unsynced data is lost for good. Only this reveals a disk that skips syncs.
         let all = self.sync_mode == SyncMode::Skip || self.rng.one_in(2);
         let victims = if all { self.slots() } else { vec![self.one_victim().await] };
+        let victims = self.without_spared(victims);
         for slot in &victims {
             self.member(*slot).volume.power_off()?;
         }
@@ -279,7 +297,7 @@ impl Testbed {
     }
 
     async fn full_disk(&mut self) -> Result<()> {
-        let slot = self.one_victim().await;
+        let slot = self.one_victim_to_end().await;
         let left_bytes = self.rng.below(16) << 20;
         self.member(slot).volume.fill(left_bytes)?;
         self.hold(4, 9).await?;
@@ -314,7 +332,7 @@ impl Testbed {
     }
 
     async fn sync_error(&mut self) -> Result<()> {
-        let slot = self.one_victim().await;
+        let slot = self.one_victim_to_end().await;
         let before = self.member(slot).failed_syncs()?;
         self.member(slot).set_sync_mode(SyncMode::Fail)?;
         let exit = self.member(slot).wait_exit(EXIT_AFTER_SYNC_ERROR).await;
@@ -336,7 +354,7 @@ impl Testbed {
     /// Flips bits in the files of a stopped member and restarts it. It must end, report the corruption, or serve
     /// correct data. Afterwards the member is replaced.
     async fn bit_rot(&mut self) -> Result<()> {
-        let slot = self.one_victim().await;
+        let slot = self.one_victim_to_end().await;
         self.member(slot).kill()?;
         let mut rng = self.rng.clone();
         let flipped = self.member(slot).volume.flip_bits(&mut rng)?;
@@ -398,7 +416,8 @@ impl Testbed {
         let before = self.moved_clock_reads()?;
         for _ in 0..4 {
             for slot in &victims {
-                let range_s = self.rng.choose(&[2, 60, 3_600, 86_400 * 400]);
+                let range_s =
+                    self.rng.choose(&[2, 60, 3_600, 86_400 * 400]).min(self.clock_jump_s_max);
                 let seconds =
                     i64::try_from(self.rng.below(2 * range_s + 1))? - i64::try_from(range_s)?;
                 self.member(*slot).move_clock(seconds * SECOND_NS + 1)?;

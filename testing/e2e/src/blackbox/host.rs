@@ -64,6 +64,15 @@ pub fn call<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = S>) -
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
+/// Returns whether a program is linked dynamically. Only such a program loads the shim.
+pub fn is_linked_dynamically(program: &Path) -> Result<bool> {
+    // With this variable, the dynamic linker lists the libraries instead of running the program.
+    let mut command = Command::new(program);
+    let output = command.arg("--version").env("LD_TRACE_LOADED_OBJECTS", "1").output();
+    let output = output.with_context(|| format!("cannot run {}", program.display()))?;
+    Ok(String::from_utf8_lossy(&output.stdout).contains("libc.so"))
+}
+
 /// Two compiled programs in C.
 #[derive(Debug, Clone)]
 pub struct Helpers {

@@ -58,6 +58,7 @@ impl Member {
         helpers: &Helpers,
         slot: Slot,
         members: usize,
+        has_tls: bool,
     ) -> Result<Self> {
         let name = format!("m{slot}");
         let page_path = directory.join(format!("{name}.page"));
@@ -73,7 +74,8 @@ impl Member {
         let settings = Settings {
             name,
             hosts: ["0.0.0.0".to_owned(), net::address(slot), net::proxy_address(slot)],
-            initial_cluster: initial_cluster(&all),
+            initial_cluster: initial_cluster(&all, has_tls),
+            tls: has_tls,
             ..Settings::new(&program, volume.data_dir(), CLIENT_PORT, PEER_PORT)
         };
         let server = Server::stopped(settings, log);
@@ -82,7 +84,7 @@ impl Member {
 
     /// From its next start on, the member joins an existing cluster.
     pub fn join_existing(&mut self, slots: &[Slot]) {
-        self.server.settings.initial_cluster = initial_cluster(slots);
+        self.server.settings.initial_cluster = initial_cluster(slots, self.server.settings.tls);
         self.server.settings.existing = true;
     }
 
@@ -91,7 +93,7 @@ impl Member {
         let urls: Vec<String> = slots
             .iter()
             .filter(|&&slot| slot != self.slot)
-            .map(|&slot| net::peer_url(slot))
+            .map(|&slot| net::peer_url(slot, self.server.settings.tls))
             .collect();
         let flags = [format!("--join={}", urls.join(",")), format!("--join-token={token}")];
         self.server.settings.initial_cluster.clear();
@@ -178,7 +180,7 @@ impl Member {
     }
 }
 
-fn initial_cluster(slots: &[Slot]) -> String {
-    let one = |slot: &Slot| format!("m{slot}={}", net::peer_url(*slot));
+fn initial_cluster(slots: &[Slot], has_tls: bool) -> String {
+    let one = |slot: &Slot| format!("m{slot}={}", net::peer_url(*slot, has_tls));
     slots.iter().map(one).collect::<Vec<_>>().join(",")
 }

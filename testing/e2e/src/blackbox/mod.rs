@@ -17,18 +17,21 @@
 //!   occurred.
 //! - [`workload`], [`worker`], [`watchers`], [`record`], [`convert`]: the clients and the history that they record.
 //! - [`mod@run`], [`verdict`]: one run, and the check of its history.
+//! - [`everything`]: a run of hours, which uses all features at once.
 //!
 //! The seed determines the steps, which members fail, and the calls. It does not determine how processes and threads
 //! interleave, so the same seed may not reproduce a failure. Therefore the history of a failed run is stored.
 //!
 //! # Caveats
 //!
+//! - A statically linked server does not load the shim, so its syncs never fail and its clock never jumps.
 //! - Wall clocks jump but do not drift, and monotonic clocks are always correct.
 //! - Power fails between two writes to the loop device, never during one, so sectors are not torn. The simulated disk
 //!   of the crate `vfs` tears them.
 //! - Members use TCP, so they do not notice packets that are reordered or duplicated.
 
 pub mod convert;
+pub mod everything;
 pub mod faults;
 pub mod host;
 pub mod member;

@@ -16,6 +16,8 @@ use anyhow::{Context, Result};
 use super::host::call;
 use crate::namespaces::{self, BRIDGE};
 
+/// The address of the run's own namespace.
+pub const OWN_ADDRESS: &str = "10.77.0.200";
 /// The port for clients.
 pub const CLIENT_PORT: u16 = 2379;
 /// The keyspace of the clients in a run with nodes, and its port.
@@ -48,8 +50,9 @@ pub fn endpoint(slot: Slot) -> String {
 
 /// Returns the peer URL that a member advertises.
 #[must_use]
-pub fn peer_url(slot: Slot) -> String {
-    format!("http://{}:{PEER_PORT}", proxy_address(slot))
+pub fn peer_url(slot: Slot, has_tls: bool) -> String {
+    let scheme = if has_tls { "https" } else { "http" };
+    format!("{scheme}://{}:{PEER_PORT}", proxy_address(slot))
 }
 
 /// Returns the option with which `nsenter` runs a program in the network namespace of a member.
@@ -64,7 +67,7 @@ fn host(slot: Slot) -> String {
 
 /// Creates the network for `members` members.
 pub fn build(members: usize) -> Result<()> {
-    namespaces::create_bridge("10.77.0.200")?;
+    namespaces::create_bridge(OWN_ADDRESS)?;
     for slot in 1..=members {
         namespaces::ip(&format!("addr add {}/24 dev {BRIDGE}", proxy_address(slot)))?;
         namespaces::add_host(&host(slot), &address(slot))?;

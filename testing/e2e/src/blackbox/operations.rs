@@ -10,9 +10,9 @@ use proto::etcdserverpb as pb;
 use proto::{method, quorate::v1};
 use tokio::time::{Instant, sleep};
 
-use super::net::{self, Slot};
+use super::net::Slot;
 use super::schedule::Kind;
-use super::testbed::{RECOVERY, Testbed};
+use super::testbed::Testbed;
 
 const POLL: Duration = Duration::from_millis(50);
 const ATTEMPTS: u32 = 10;
@@ -65,9 +65,9 @@ impl Testbed {
     }
 
     /// Removes a member, which need not run, and adds a new one with an empty disk in its slot. In half of the cases
-    /// the new member joins as a learner and is promoted. In a run with a keyspace, it joins with a token.
+    /// the new member joins as a learner and is promoted. With [`Testbed::joins_with_token`], it joins with a token.
     pub(super) async fn replace(&mut self, slot: Slot) -> Result<()> {
-        let url = net::peer_url(slot);
+        let url = self.member(slot).server.settings.peer_url();
         let in_slot = |list: &[pb::Member]| {
             list.iter().find(|member| member.peer_urls.contains(&url)).cloned()
         };
@@ -88,7 +88,7 @@ impl Testbed {
             self.member(slot).kill()?;
         }
         self.member(slot).volume.wipe()?;
-        if self.has_keyspace() {
+        if self.joins_with_token {
             return self.join_with_token(slot, old).await;
         }
         let learner = self.rng.one_in(2);
@@ -110,7 +110,7 @@ impl Testbed {
                 .await
                 .with_context(|| self.members[slot - 1].server.log_end())?;
         }
-        self.wait_serving(Instant::now() + RECOVERY).await?;
+        self.wait_serving(Instant::now() + self.recovery).await?;
         let is_voter = in_slot(&self.list(None).await?).is_some_and(|member| !member.is_learner);
         ensure!(is_voter, "the new m{slot} is not a voter");
         self.record_occurrence(Kind::Replace, 1)
@@ -118,14 +118,20 @@ impl Testbed {
 
     /// Starts a new node in the slot of the removed member `old`. Replicas move to it during the next steps.
     async fn join_with_token(&mut self, slot: Slot, old: u64) -> Result<()> {
-        let request = v1::NodeTokenRequest { ttl_s: RECOVERY.as_secs(), revoke: false };
+        let request = v1::NodeTokenRequest { ttl_s: self.recovery.as_secs(), revoke: false };
         let created: v1::NodeTokenResponse =
             self.call_any("token", Some(slot), method::nodes::TOKEN, &request, &[]).await?;
         let slots = self.slots();
         self.member(slot).join_with_token(&slots, &created.token);
         self.member(slot).start()?;
-        self.wait_serving(Instant::now() + RECOVERY).await?;
-        ensure!(self.id(slot).await? != old, "the new node has the ID of the old one");
+        self.wait_serving(Instant::now() + self.recovery).await?;
+        let url = self.member(slot).server.settings.peer_url();
+        let list = self.list(None).await?;
+        let new = list.iter().find(|member| member.peer_urls.contains(&url));
+        ensure!(
+            new.context("the new node is not in the list")?.id != old,
+            "the new node has the ID of the old one"
+        );
         self.record_occurrence(Kind::Replace, 1)
     }
 

@@ -31,7 +31,7 @@ pub async fn run(program: &Program) -> Result<()> {
     let in_region =
         |slot| program.clone().with(&[&format!("--locality=region={}", REGIONS[region_of(slot)])]);
     let programs: Vec<Program> = (1..=REGIONS.len() * NODES_PER_REGION).map(in_region).collect();
-    let mut testbed = Testbed::build(&programs, directory.path(), 0, 0).await?;
+    let mut testbed = Testbed::build(&programs, directory.path(), 0, 0, None).await?;
     for from in testbed.slots() {
         for to in testbed.slots() {
             let round_trip = ROUND_TRIP_MS[region_of(from)][region_of(to)];

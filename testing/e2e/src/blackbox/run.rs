@@ -8,19 +8,18 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use history::record::{Call, Get, History, LeaseRevoke, Operation, Outcome, Put, Revision, Span};
+use history::record::{Call, History, LeaseRevoke, Operation, Outcome, Put, Revision};
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::member::SyncMode;
-use super::record::KEYS_PER_GROUP;
 use super::schedule::{self, Kind};
 use super::testbed::Testbed;
 use super::verdict::{self, Verdict};
-use super::volume;
 use super::workload::Workload;
+use super::{everything, host, volume};
 use crate::tools::Program;
 
 /// The interval between two lines about the progress.
@@ -51,10 +50,13 @@ pub struct Options {
     pub compare: bool,
     /// Unless this is 0, the clients use a keyspace with so many ranges for its keys, and new members join with a token.
     pub ranges: usize,
+    /// Uses [all features at once](everything).
+    pub everything: bool,
 }
 
 /// Executes a run inside of the namespaces of [`super::host::enter`]. Returns everything that failed as one error.
 pub async fn run(program: &Program, options: &Options) -> Result<()> {
+    let options = &without_impossible_faults(program, options)?;
     remove_old_directories()?;
     let directory = tempfile::Builder::new().prefix(PREFIX).tempdir()?;
     check_free_space(directory.path(), options.members)?;
@@ -62,9 +64,17 @@ pub async fn run(program: &Program, options: &Options) -> Result<()> {
     lock.try_lock().map_err(|error| anyhow::anyhow!("{error}"))?;
     let Options { seed, minutes, members, .. } = options;
     println!("blackbox: seed {seed}, {minutes} minutes, {members} members");
-    let testbed =
-        Testbed::build(&vec![program.clone(); *members], directory.path(), options.ranges, *seed)
-            .await;
+    if options.everything {
+        return everything::run(program, options, directory.path()).await;
+    }
+    let testbed = Testbed::build(
+        &vec![program.clone(); *members],
+        directory.path(),
+        options.ranges,
+        *seed,
+        None,
+    )
+    .await;
     let mut testbed = testbed.with_context(|| logs_in(&directory))?;
     let outcome = tokio::select! {
         outcome = run_workload(&mut testbed, options) => outcome,
@@ -83,6 +93,21 @@ pub async fn run(program: &Program, options: &Options) -> Result<()> {
     result
 }
 
+/// Leaves out the faults that need the shim, if the program cannot load it.
+fn without_impossible_faults(program: &Program, options: &Options) -> Result<Options> {
+    let mut options = options.clone();
+    if host::is_linked_dynamically(&program.path)? {
+        return Ok(options);
+    }
+    let reason = format!("{} is linked statically, so it loads no library", program.path.display());
+    ensure!(!options.lie, "--lie is impossible: {reason}");
+    for kind in options.kinds.extract_if(.., |kind| kind.needs_shim()) {
+        println!("blackbox: leaves out the fault \"{kind}\": {reason}");
+    }
+    ensure!(!options.kinds.is_empty(), "no fault remains: {reason}");
+    Ok(options)
+}
+
 /// Checks that there is space for the disks of the members and for the record. A full disk of the machine would
 /// otherwise look like a fault of the members.
 fn check_free_space(directory: &Path, members: usize) -> Result<()> {
@@ -97,7 +122,7 @@ fn check_free_space(directory: &Path, members: usize) -> Result<()> {
     Ok(())
 }
 
-async fn interrupted() {
+pub(super) async fn interrupted() {
     let (Ok(mut interrupt), Ok(mut terminate)) =
         (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
     else {
@@ -225,9 +250,9 @@ async fn finish(testbed: &mut Testbed, workload: &mut Workload) -> Result<()> {
     revoke_leases(testbed).await;
     // The cluster may still execute requests that timed out, and leases may still expire.
     wait_until_idle(testbed).await?;
-    read_all_keys(testbed).await?;
+    testbed.admin.read_all_keys().await?;
     let put = Put { key: "end".into(), value: testbed.record().value().into(), ..Put::default() };
-    ensure!(execute_anywhere(testbed, Call::Put(put)).await, "the last put has failed");
+    ensure!(testbed.admin.execute_anywhere(Call::Put(put)).await, "the last put has failed");
     let (revision, hash) = testbed.converge().await?;
     println!("blackbox: all members are at revision {revision} with hash {hash:08x}");
     workload.stop_watchers().await?;
@@ -248,25 +273,10 @@ async fn finish(testbed: &mut Testbed, workload: &mut Workload) -> Result<()> {
     Ok(())
 }
 
-/// Sends a call to one member after the other until one executes it. Sends a put only once, because no two puts may
-/// have the same value.
-async fn execute_anywhere(testbed: &mut Testbed, call: Call) -> bool {
-    for attempt in 0..20 {
-        let slot = 1 + attempt % testbed.members.len();
-        if testbed.admin.execute(slot, call.clone(), Duration::from_secs(5)).await {
-            return true;
-        }
-        if matches!(call, Call::Put(_)) {
-            return false;
-        }
-    }
-    false
-}
-
 async fn revoke_leases(testbed: &mut Testbed) {
     let leases = testbed.shared.leases.lock().unwrap_or_else(PoisonError::into_inner).clone();
     for id in leases {
-        execute_anywhere(testbed, Call::LeaseRevoke(LeaseRevoke { id })).await;
+        testbed.admin.execute_anywhere(Call::LeaseRevoke(LeaseRevoke { id })).await;
     }
 }
 
@@ -286,26 +296,10 @@ async fn wait_until_idle(testbed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-/// Reads every key that was ever in use.
-async fn read_all_keys(testbed: &mut Testbed) -> Result<()> {
-    for prefix in testbed.shared.keys.all_prefixes() {
-        for number in 0..KEYS_PER_GROUP {
-            let span = Span::one(format!("{prefix}{number}"));
-            let read = execute_anywhere(testbed, Call::Get(Get { span, ..Get::default() })).await;
-            ensure!(read, "{prefix}{number} cannot be read although all faults have ended");
-        }
-    }
-    Ok(())
-}
-
 /// Checks the history, prints the statistics, and stores the history and the logs of a failed run.
 fn conclude(testbed: &mut Testbed, options: &Options, outcome: Result<()>) -> Result<()> {
     let history = testbed.record().history();
-    let verdict = if has_all_commits(&history) {
-        verdict::check(&history)
-    } else {
-        Err(anyhow::anyhow!("verdict: NONE, the commit collector has not received all commits"))
-    };
+    let verdict = check_if_complete(&history);
     let complete = check_occurrences(testbed, options);
     print_tables(testbed);
     if let Ok(Verdict { replay, linear }) = &verdict {
@@ -337,9 +331,13 @@ fn conclude(testbed: &mut Testbed, options: &Options, outcome: Result<()>) -> Re
     bail!("seed {}: {}", options.seed, failures.join("\n"))
 }
 
-/// Returns whether the collected commits cover all responses. They may not if the run was interrupted.
-fn has_all_commits(history: &History) -> bool {
-    last_revision(history) <= Some(history.commits.last())
+/// Checks a history if the collected commits cover all responses. They may not if the run was interrupted.
+pub(super) fn check_if_complete(history: &History) -> Result<Verdict> {
+    ensure!(
+        last_revision(history) <= Some(history.commits.last()),
+        "verdict: NONE, the commit collector has not received all commits"
+    );
+    verdict::check(history)
 }
 
 /// Returns the highest revision of all responses.
@@ -363,12 +361,17 @@ fn check_occurrences(testbed: &Testbed, options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn print_tables(testbed: &Testbed) {
+/// Prints how often each kind of step has occurred.
+pub(super) fn print_steps(testbed: &Testbed) {
     println!("\n{:<18} {:>6}  evidence", "step", "times");
     for (kind, occurred) in &testbed.occurrences {
         let (evidence, unit) = (occurred.evidence, kind.evidence_unit());
         println!("{kind:<18} {:>6}  {evidence} {unit}", occurred.times);
     }
+}
+
+fn print_tables(testbed: &Testbed) {
+    print_steps(testbed);
     let tally = testbed.record().tally();
     println!("\n{:<18} {:>8} {:>8} {:>8}", "call", "ok", "failed", "unknown");
     for (call, [ok, failed, unknown]) in &tally.outcomes {

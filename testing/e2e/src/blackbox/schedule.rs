@@ -71,6 +71,12 @@ impl Kind {
         Self::ALL.iter().copied().find(|kind| kind.name() == name)
     }
 
+    /// Returns whether the library that each member preloads causes this fault.
+    #[must_use]
+    pub const fn needs_shim(self) -> bool {
+        matches!(self, Self::SyncError | Self::ClockJump)
+    }
+
     /// Returns the name, as `--only` expects it.
     #[must_use]
     pub const fn name(self) -> &'static str {

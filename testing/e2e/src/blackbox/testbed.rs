@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use ::net::tls::Connector;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use proto::etcdserverpb as pb;
@@ -23,7 +24,7 @@ use crate::random::Rng;
 use crate::rpc::{Client, RpcError};
 use crate::tools::Program;
 
-/// The time within which the cluster must have recovered after a fault has ended.
+/// The default of [`Testbed::recovery`].
 pub const RECOVERY: Duration = Duration::from_secs(60);
 /// The number of writes that must succeed before the cluster counts as recovered.
 const PROGRESS_WRITES: u64 = 30;
@@ -60,6 +61,16 @@ pub struct Testbed {
     pub occurrences: BTreeMap<Kind, Occurrences>,
     /// What syncs do outside of [`Kind::SyncError`] steps.
     pub sync_mode: SyncMode,
+    /// Whether a new member joins with a token, instead of etcd's `member add`.
+    pub joins_with_token: bool,
+    /// The member whose process no step ends. A restart would hide its leaks.
+    pub spared: Option<Slot>,
+    /// The time within which the cluster must have recovered after a fault has ended.
+    pub recovery: Duration,
+    /// The longest jump of a clock.
+    pub clock_jump_s_max: u64,
+    /// The programs that further disks need.
+    pub helpers: Helpers,
     /// Connections to all members. Requests on them are not recorded.
     connections: Vec<Client>,
     /// The same for the keyspace `default`, which serves the calls that concern the whole cluster.
@@ -69,33 +80,37 @@ pub struct Testbed {
 impl Testbed {
     /// Creates network, disks and proxies, starts the members, and waits until they serve. Each member has its own program.
     /// Unless `ranges` is 0, the clients use [`net::KEYSPACE`], whose keys are in so many ranges with three replicas each.
+    /// With `tls`, all URLs use TLS, and the programs must name their certificates.
     pub async fn build(
         programs: &[Program],
         directory: &Path,
         ranges: usize,
         seed: u64,
+        tls: Option<Arc<Connector>>,
     ) -> Result<Self> {
         let (members, has_keyspace) = (programs.len(), ranges > 0);
         let helpers = Helpers::build(directory)?;
         net::build(members)?;
         let proxies = Proxies::start(members, seed)?;
-        let new = |slot: Slot| Member::new(&programs[slot - 1], directory, &helpers, slot, members);
+        let has_tls = tls.is_some();
+        let new = |slot: Slot| {
+            Member::new(&programs[slot - 1], directory, &helpers, slot, members, has_tls)
+        };
         let all = (1..=members).map(new).collect::<Result<Vec<_>>>()?;
         let port = if has_keyspace { net::KEYSPACE_PORT } else { net::CLIENT_PORT };
         let shared = SharedState {
             incarnations: all.iter().map(|member| Arc::clone(&member.incarnation)).collect(),
             endpoints: (1..=members).map(|slot| format!("{}:{port}", net::address(slot))).collect(),
-            tls: None,
+            tls,
             user: None,
             record: Arc::new(Record::default()),
             keys: Keys::new(GROUPS),
             leases: Arc::default(),
         };
         let admin = Worker::new(&shared, ADMIN, seed)?;
-        let slots = 1..=members;
         let connections = shared.connect()?;
-        let cluster =
-            slots.map(|slot| Client::new(&net::endpoint(slot))).collect::<Result<Vec<_>>>()?;
+        let endpoints = (1..=members).map(net::endpoint).collect();
+        let cluster = SharedState { endpoints, ..shared.clone() }.connect()?;
         let rng = Rng::new(seed, 2);
         let occurrences = BTreeMap::new();
         let sync_mode = SyncMode::Normal;
@@ -107,6 +122,11 @@ impl Testbed {
             rng,
             occurrences,
             sync_mode,
+            joins_with_token: has_keyspace,
+            spared: None,
+            recovery: RECOVERY,
+            clock_jump_s_max: u64::MAX,
+            helpers,
             connections,
             cluster,
         };
@@ -129,7 +149,7 @@ impl Testbed {
         rules: v1::Rules,
         ranges: usize,
     ) -> Result<()> {
-        let end = Instant::now() + RECOVERY;
+        let end = Instant::now() + self.recovery;
         while self.list(None).await?.iter().any(|member| member.client_urls.is_empty()) {
             ensure!(Instant::now() < end, "a member has not started");
             sleep(POLL).await;
@@ -143,12 +163,6 @@ impl Testbed {
             ..Default::default()
         };
         self.call_any("keyspace create", None, method::keyspaces::CREATE, &request, &[]).await
-    }
-
-    /// Returns whether the clients use [`net::KEYSPACE`].
-    #[must_use]
-    pub fn has_keyspace(&self) -> bool {
-        self.shared.endpoints[0] != net::endpoint(1)
     }
 
     /// Returns the member ID of a slot. The responses for a keyspace may come from another member.
@@ -244,11 +258,11 @@ impl Testbed {
         request: &Q,
         done: &[&str],
     ) -> Result<A> {
-        let end = Instant::now() + RECOVERY;
+        let end = Instant::now() + self.recovery;
         let mut last = String::new();
         while Instant::now() < end {
             for slot in self.slots().into_iter().filter(|slot| Some(*slot) != except) {
-                match timeout(RECOVERY / 6, self.cluster[slot - 1].call(path, request)).await {
+                match timeout(self.recovery / 6, self.cluster[slot - 1].call(path, request)).await {
                     Ok(Ok(response)) => return Ok(response),
                     Ok(Err(RpcError { message, .. })) if done.contains(&message.as_str()) => {
                         return Ok(A::default());
@@ -259,7 +273,7 @@ impl Testbed {
             }
             sleep(POLL).await;
         }
-        bail!("{what} has not succeeded within {} s; last error: {last}", RECOVERY.as_secs())
+        bail!("{what} has not succeeded within {} s; last error: {last}", self.recovery.as_secs())
     }
 
     /// Checks that a member responds to a linearizable read.
@@ -308,7 +322,7 @@ impl Testbed {
 
     /// Waits until all members serve and clients can write again.
     pub async fn recover(&mut self) -> Result<()> {
-        let end = Instant::now() + RECOVERY;
+        let end = Instant::now() + self.recovery;
         self.wait_serving(end).await?;
         let before = self.record().acknowledged.load(Ordering::SeqCst);
         while self.record().acknowledged.load(Ordering::SeqCst) < before + PROGRESS_WRITES {
@@ -316,7 +330,7 @@ impl Testbed {
             ensure!(
                 Instant::now() < end,
                 "clients cannot write again within {} s",
-                RECOVERY.as_secs()
+                self.recovery.as_secs()
             );
             sleep(POLL).await;
         }
@@ -342,7 +356,7 @@ impl Testbed {
 
     /// Waits until all members have the same revision and the same hash. Clients must not write any more.
     pub async fn converge(&mut self) -> Result<(i64, u32)> {
-        let end = Instant::now() + RECOVERY;
+        let end = Instant::now() + self.recovery;
         loop {
             let found = self.states().await;
             if let Ok(states) = &found

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use history::record::{
     Answer, Call, ClientId, Compact, Compare, Delete, Failure, Get, Incarnation, LeaseGrant,
@@ -157,6 +157,33 @@ impl Worker {
             error,
         );
         executed
+    }
+
+    /// Sends a call to one member after the other until one executes it. Sends a put only once, because no two puts may
+    /// have the same value.
+    pub async fn execute_anywhere(&mut self, call: Call) -> bool {
+        for attempt in 0..20 {
+            let slot = 1 + attempt % self.connections.len();
+            if self.execute(slot, call.clone(), Duration::from_secs(5)).await {
+                return true;
+            }
+            if matches!(call, Call::Put(_)) {
+                return false;
+            }
+        }
+        false
+    }
+
+    /// Reads every key that was ever in use.
+    pub async fn read_all_keys(&mut self) -> Result<()> {
+        for prefix in self.shared.keys.all_prefixes() {
+            for number in 0..KEYS_PER_GROUP {
+                let span = Span::one(format!("{prefix}{number}"));
+                let read = self.execute_anywhere(Call::Get(Get { span, ..Get::default() })).await;
+                ensure!(read, "{prefix}{number} cannot be read although all faults have ended");
+            }
+        }
+        Ok(())
     }
 
     /// Updates the leases and keys in use after an operation.

@@ -28,6 +28,11 @@ pub struct Workload {
 impl Workload {
     /// Starts all clients on the current runtime.
     pub fn start(shared: &SharedState, seed: u64) -> Result<Self> {
+        Self::with_workers(shared, seed, CLIENTS)
+    }
+
+    /// Like [`Workload::start`], with this number of workers.
+    pub fn with_workers(shared: &SharedState, seed: u64, workers: u32) -> Result<Self> {
         let collector = Watcher::collector(shared, 500)?;
         let mut watchers = vec![tokio::spawn(collector.work())];
         let none = Filters::default();
@@ -44,7 +49,7 @@ impl Workload {
             watchers.push(tokio::spawn(Watcher::new(shared, number, span, options)?.work()));
         }
         let worker = |id| Ok(tokio::spawn(Worker::new(shared, id, seed)?.work()));
-        let workers = (0..CLIENTS).map(worker).collect::<Result<Vec<_>>>()?;
+        let workers = (0..workers).map(worker).collect::<Result<Vec<_>>>()?;
         Ok(Self { record: Arc::clone(&shared.record), workers, watchers })
     }
 
