@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use e2e::blackbox::schedule::Kind;
 use e2e::blackbox::{Options, host, regions, run, verdict};
 use e2e::rpc::block_on;
-use e2e::tools::subject;
+use e2e::tools::{subject, use_test_build};
 
 const HELP: &str = "\
 Usage: cargo xtask blackbox [--seed S] [--minutes M] [--members 3..6] [--out DIR] [--keep yes]
@@ -60,6 +60,9 @@ fn main() -> ExitCode {
 fn run_options(args: &[String]) -> Result<()> {
     let options = options(args)?;
     let mut program = subject()?;
+    if options.lie {
+        use_test_build(&mut program);
+    }
     if options.compare {
         // A member detects some flipped bits in its state only by comparing its data with the other members.
         program = program.with(&["--initial-corrupt-check"]);

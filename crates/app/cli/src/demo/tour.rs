@@ -60,7 +60,7 @@ impl Tour {
             admin: Client::new(config.clone()),
             shop: client_of(&config, SHOP),
             config,
-            backup_url: format!("file://{}", backups.display()),
+            backup_url: url::Url::from_file_path(backups).map(String::from).unwrap_or_default(),
             progress: progress_sender,
             faults: fault_sender,
             processes: processes.subscribe(),
