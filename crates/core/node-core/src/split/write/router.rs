@@ -23,6 +23,9 @@ use crate::{SHARDS_MAX, ShardId};
 /// The first and the longest pause before a call is sent again.
 const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(2), Duration::from_millis(50));
 
+/// The number of ranges for which a router remembers a silent node.
+const SILENT_MAX: usize = 4096;
+
 /// Identifies a call on its node. Later calls of a router have greater ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CallId(u64);
@@ -77,7 +80,8 @@ pub(crate) struct Router<C> {
     answered: BTreeSet<(RangeId, Revision, CallId)>,
     /// The node that has last answered for each range.
     leaders: BTreeMap<RangeId, NodeId>,
-    /// For each range, the node that has left its last call without an answer.
+    /// For each range, the node that has left its last call without an answer. It outlasts an idle time of the keyspace, or each call of a
+    /// client that rarely writes would wait at the same node.
     silent: BTreeMap<RangeId, NodeId>,
     /// The ranges whose last call was late, and when that was last seen.
     stalled: BTreeMap<RangeId, Duration>,
@@ -269,6 +273,9 @@ impl<C> Router<C> {
             self.leaders.remove(&range);
             // The count is gone if the range was deleted meanwhile.
             if self.counts.contains_key(&range) {
+                if self.silent.len() >= SILENT_MAX {
+                    self.silent.pop_first();
+                }
                 self.silent.insert(range, node);
             }
         } else {
@@ -380,16 +387,22 @@ impl<C> Router<C> {
             return;
         }
         for span in old.ranges() {
-            if new.is_none_or(|new| new.range(span.id()).is_none()) {
-                self.forget(span.id());
+            match new {
+                None => self.forget_calls(span.id()),
+                Some(new) if new.range(span.id()).is_none() => self.forget(span.id()),
+                Some(_) => {}
             }
         }
     }
 
     /// A range was deleted.
     pub(crate) fn forget(&mut self, range: RangeId) {
-        self.leaders.remove(&range);
         self.silent.remove(&range);
+        self.forget_calls(range);
+    }
+
+    fn forget_calls(&mut self, range: RangeId) {
+        self.leaders.remove(&range);
         self.counts.remove(&range);
     }
 }
