@@ -1,7 +1,8 @@
 //! Objects as files below a directory, which several machines may share. All functions block.
 //!
 //! The local store of `object_store` does not sort its listings, and creates a missing root. This module never creates the root,
-//! because backups would go to a local disk while a share is not mounted.
+//! because backups would go to a local disk while a share is not mounted. For the same reason, it adds nothing of an archive to an empty root,
+//! which is what a mount point looks like. The probe of `backup enable` leaves [`INCOMPLETE`] in the real one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -11,6 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
+use backup::ArchiveId;
 use backup::store::{NAMES_MAX, StoreError, StoreReply, StoreRequest, StoreResult};
 
 use crate::address::{is_name, prefix_of};
@@ -53,7 +55,13 @@ impl<'a> Directory<'a> {
         check_root(self.root)?;
         self.progress.record();
         result.map_err(|error| {
-            StoreError::Failed(format!("in the directory {:?}: {error}", self.root))
+            let advice = match error.kind() {
+                ErrorKind::ReadOnlyFilesystem => {
+                    ". Under systemd, each node needs ReadWritePaths for it, and then a restart"
+                }
+                _ => "",
+            };
+            StoreError::Failed(format!("in the directory {:?}: {error}{advice}", self.root))
         })?
     }
 
@@ -78,6 +86,13 @@ impl<'a> Directory<'a> {
     }
 
     fn create(&self, name: &str, object: &[u8]) -> io::Result<StoreResult> {
+        let is_of_archive =
+            name.split('/').next().is_some_and(|id| id.parse::<ArchiveId>().is_ok());
+        if is_of_archive && fs::read_dir(self.root)?.next().is_none() {
+            return Err(io::Error::other(
+                "it is empty on this node, so it is not the one that all nodes share: mount that. If it was emptied on purpose, create any file in it",
+            ));
+        }
         let incomplete = self.root.join(INCOMPLETE);
         create_directory(&incomplete)?;
         let _next_time = remove_abandoned(&incomplete);

@@ -169,3 +169,17 @@ fn files_are_private_and_remainders_of_crashes_do_no_harm() {
     run(&location, StoreRequest::Delete(vec!["a/b".to_owned()])).unwrap();
     assert!(!path("a").exists());
 }
+
+/// A node on which the share is not mounted would keep its backups on its own disk.
+#[test]
+fn an_empty_directory_takes_an_archive_only_after_a_probe() {
+    let (root, progress) =
+        (tempdir().unwrap(), crate::progress::Progress::new(tokio::time::Instant::now(), None));
+    let execute =
+        |request| crate::directory::Directory::new(root.path(), &progress).execute(request, 100);
+    let error = execute(create("00000000000000ab/index/1")).unwrap_err();
+    assert!(error.to_string().contains("mount that"), "{error}");
+    execute(create("probes/1")).unwrap();
+    execute(StoreRequest::Delete(vec!["probes/1".to_owned()])).unwrap();
+    execute(create("00000000000000ab/index/1")).unwrap();
+}

@@ -67,7 +67,9 @@ pub(crate) async fn read_at_most(
     let length = u32::from_le_bytes([a, b, c, d]) as usize;
     let checksum = u32::from_le_bytes([e, f, g, h]);
     if length > bytes_max {
-        return Err(invalid("frame length out of bounds"));
+        return Err(invalid(
+            "frame length out of bounds: the other end may be a client port, not a peer port",
+        ));
     }
     let mut payload = Vec::new();
     while payload.len() < length {

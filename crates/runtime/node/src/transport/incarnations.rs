@@ -69,6 +69,12 @@ impl<D: Disk> Incarnations<D> {
     }
 }
 
+/// Whether the node with these files has ever been connected to a peer. A corrupt file is reported when it is opened.
+pub(crate) fn has_met_peer(files: &SideFiles<impl Disk>) -> bool {
+    let content = files.read(INCARNATIONS).ok().flatten().unwrap_or_default();
+    parse(&content).is_some_and(|known| known.len() > 1)
+}
+
 fn parse(bytes: &[u8]) -> Option<BTreeMap<NodeId, u64>> {
     let number = |text| u64::from_str_radix(text, 16).ok();
     let pairs = str::from_utf8(bytes).ok()?.lines().map(|line| {

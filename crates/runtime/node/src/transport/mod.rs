@@ -30,6 +30,8 @@ mod ping;
 mod silence;
 mod verifier;
 
+pub(crate) use incarnations::has_met_peer;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;

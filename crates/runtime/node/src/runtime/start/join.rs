@@ -77,6 +77,25 @@ pub(super) async fn refuse_second_life(
     Ok(())
 }
 
+/// Refuses to start a node with `--join` that has bootstrapped a cluster of its own before, because the option would have no effect. The caller
+/// has checked that the node has never met a peer. Otherwise its cluster may simply have outlived the address in the option.
+pub(super) async fn refuse_other_cluster(
+    config: &Config,
+    links: &Links,
+    identity: Identity,
+) -> Result<(), StartError> {
+    for url in others(config) {
+        let described = ask_member(links, &url, identity.cluster_id).await?;
+        if described.is_some_and(|described| described.cluster_id != identity.cluster_id) {
+            return Err(StartError::Join(format!(
+                "{} has a cluster of its own, which is not that of {url}. To join, delete this directory with its data. To keep it, remove --join",
+                config.data_dir.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Requests the cluster id and the member list from the member at this URL, if it is running. A member that has
 /// just started may have to apply its log before it can answer. Fails only if a member of `own_cluster` refuses this release.
 async fn ask_member(
