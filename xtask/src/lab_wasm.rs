@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::run::{cargo, compiler_for, target_dir};
 
-const TARGET: &str = "wasm32-unknown-unknown";
+pub(crate) const TARGET: &str = "wasm32-unknown-unknown";
 
 /// Builds the module. Its path is the only standard output.
 pub(crate) fn run() -> Result<()> {

@@ -20,8 +20,6 @@ pub(crate) struct Architecture {
     pub(super) target: &'static str,
     /// The prefix of gcc and binutils, and the emulator, unless it is the machine's own architecture.
     cross: Option<(&'static str, &'static str)>,
-    /// The Debian package with the C library that is linked into the binary.
-    pub(super) c_library: &'static str,
     pub(super) step_of_store: &'static str,
     pub(super) step_of_lab: &'static str,
 }
@@ -30,7 +28,6 @@ pub(crate) const AMD64: Architecture = Architecture {
     name: "amd64",
     target: "x86_64-unknown-linux-gnu",
     cross: None,
-    c_library: "libc6-dev",
     step_of_store: "the store for amd64",
     step_of_lab: "the lab for amd64",
 };
@@ -39,7 +36,6 @@ pub(crate) const ARM64: Architecture = Architecture {
     name: "arm64",
     target: "aarch64-unknown-linux-gnu",
     cross: Some(("aarch64-linux-gnu-", "qemu-aarch64-static")),
-    c_library: "libc6-dev-arm64-cross",
     step_of_store: "the store for arm64",
     step_of_lab: "the lab for arm64",
 };
@@ -81,7 +77,14 @@ impl Bundle {
                 .env(&format!("CARGO_TARGET_{target}_LINKER"), architecture.tool("gcc"));
         }
         // Only the last step needs the flag, so this reuses the crates of `cargo install`.
-        build.arg("--").arg("-Ctarget-feature=+crt-static")
+        let build = build.arg("--").arg("-Ctarget-feature=+crt-static");
+        match architecture.cross {
+            // The cross compiler has its own C library, which gets no security updates. This is the one of Debian's other architecture.
+            Some((prefix, _)) => {
+                build.arg(format!("-Lnative=/usr/lib/{}", prefix.trim_end_matches('-')))
+            }
+            None => build,
+        }
     }
 
     /// Compiles the binary, and returns its path.
@@ -97,7 +100,7 @@ impl Bundle {
     /// Also if the binary needs a shared library, or does not start.
     pub(crate) fn build(name: &'static str, architecture: Architecture) -> Result<Self> {
         let compiled = Self::compile(name, architecture)?;
-        let bundle = Self { name, architecture, notices: Notices::of(name, architecture)? };
+        let bundle = Self { name, architecture, notices: Notices::of_binary(name, architecture)? };
         let directory = bundle.directory();
         recreate_dir(&directory)?;
         // The symbols remain, for backtraces and profiles.

@@ -12,6 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use self::bundle::Architecture;
 pub(crate) use self::bundle::{AMD64, ARM64, Bundle, LAB, STORE};
+pub(crate) use self::notices::Notices;
 use crate::passed::Checkout;
 use crate::run::{Steps, program, read, recreate_dir, root, target_dir, tool, write};
 use crate::{package, site};

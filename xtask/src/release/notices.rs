@@ -11,12 +11,13 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::VERSION;
-use super::bundle::{AMD64, Architecture};
-use crate::run::{cargo, program, read, root, tool, write};
+use super::bundle::Architecture;
+use crate::run::{cargo, compiler_for, program, read, root, tool, write};
 
 /// The console and the lab's page contain these libraries from npm.
 const VENDOR: &str = "crates/frontend/server/console/vendor";
 const SCRIPTS: [(&str, &str); 2] = [("preact", "MIT"), ("htm", "Apache-2.0")];
+const C_LIBRARY: &str = "glibc";
 /// How the names of the files with terms begin.
 const LICENSE_FILES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE"];
 
@@ -32,15 +33,22 @@ struct Component {
 }
 
 /// The components of one binary.
-pub(super) struct Notices {
+pub(crate) struct Notices {
     program: &'static str,
     components: Vec<Component>,
 }
 
 impl Notices {
-    pub(super) fn of(name: &'static str, architecture: Architecture) -> Result<Self> {
-        let mut components = crates(name, architecture.target)?;
-        components.extend([c_library(architecture)?, standard_library(architecture)?]);
+    pub(super) fn of_binary(name: &'static str, architecture: Architecture) -> Result<Self> {
+        let mut notices = Self::of(name, architecture.target)?;
+        notices.components.push(c_library(architecture)?);
+        Ok(notices)
+    }
+
+    /// The components of a package for a target without a C library, such as WebAssembly.
+    pub(crate) fn of(name: &'static str, target: &str) -> Result<Self> {
+        let mut components = crates(name, target)?;
+        components.push(standard_library(target)?);
         let origins = read(format!("{VENDOR}/README.md"))?;
         for (name, license) in SCRIPTS {
             let version = version_after(&origins, name)
@@ -60,13 +68,15 @@ impl Notices {
     ///
     /// # Errors
     /// If a component has no text, and does not offer the terms of our own `LICENSE`.
-    pub(super) fn licenses(&self) -> Result<String> {
+    pub(crate) fn licenses(&self) -> Result<String> {
         let mut page = format!(
             "{} {VERSION} contains the following software. Their terms follow the list. If a component has no text\n\
-             there, we use it under the Apache License 2.0, which is in the file LICENSE.\n\n\
-             The GNU C Library is linked statically. To link with another version of it, build {0} from its source.\n\n",
+             there, we use it under the Apache License 2.0, which is in the file LICENSE.\n\n",
             self.program
         );
+        if self.components.iter().any(|component| component.name == C_LIBRARY) {
+            page += "The GNU C Library is linked statically. To link with another version of it, build the program from its source.\n\n";
+        }
         let mut texts = BTreeMap::<String, BTreeSet<String>>::new();
         for Component { name, version, license, files, .. } in &self.components {
             let offers_ours = license.contains("Apache-2.0") && !license.contains(" AND ");
@@ -168,23 +178,27 @@ fn license_files(directory: &Path) -> Result<Vec<PathBuf>> {
 }
 
 fn c_library(architecture: Architecture) -> Result<Component> {
-    let package = architecture.c_library;
+    let package = format!("libc6-dev:{}", architecture.name);
     let version =
-        program("dpkg-query", &["--show", "--showformat=${Version}", package]).output()?;
+        program("dpkg-query", &["--show", "--showformat=${Version}", &package]).output()?;
+    let escaped = version.replace('+', "%2B");
     Ok(Component {
-        name: "glibc".to_owned(),
+        name: C_LIBRARY.to_owned(),
         license: "LGPL-2.1-or-later".to_owned(),
-        purl: format!("pkg:deb/debian/{package}@{}?upstream=glibc", version.replace('+', "%2B")),
+        purl: format!(
+            "pkg:deb/debian/libc6-dev@{escaped}?arch={}&upstream=glibc",
+            architecture.name
+        ),
         version,
         files: vec![
-            format!("/usr/share/doc/{}/copyright", AMD64.c_library).into(),
+            "/usr/share/doc/libc6-dev/copyright".into(),
             "/usr/share/common-licenses/LGPL-2.1".into(),
         ],
     })
 }
 
-fn standard_library(architecture: Architecture) -> Result<Component> {
-    let line = program(&architecture.compiler()?, &["--version"]).output()?;
+fn standard_library(target: &str) -> Result<Component> {
+    let line = program(&compiler_for(target, "release")?, &["--version"]).output()?;
     let version = version_after(&line, "rustc").context("rustc prints no version")?;
     Ok(Component {
         name: "rust-std".to_owned(),

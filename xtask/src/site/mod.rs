@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 use self::contents::Contents;
+use crate::release::Notices;
 use crate::run::{program, read, recreate_dir, root, target_dir, tool, write};
 use crate::{e2e, lab_wasm, links, suite};
 
@@ -50,6 +51,9 @@ pub(crate) fn build(lab: &Path) -> Result<PathBuf> {
     program(&mdbook, &["build", "--dest-dir"]).arg(&site).arg(&book).run()?;
     let export = program(&lab.to_string_lossy(), &["export", "--docs=../index.html", "--wasm"]);
     export.arg(lab_wasm::build()?).arg(site.join("lab")).output()?;
+    write(&site.join("LICENSE"), read("LICENSE")?)?;
+    let notices = Notices::of("quorate-lab-page", lab_wasm::TARGET)?;
+    write(&site.join("THIRD-PARTY-LICENSES"), notices.licenses()?)?;
     let offline = ["--offline", "--include-fragments", "--no-progress", "--no-ignore"];
     // The lab reads its fragments in a script. The page for missing files cannot know where the site is.
     let except = [r"--exclude=/lab/index\.html#", r"--exclude-path=/404\.html$"];

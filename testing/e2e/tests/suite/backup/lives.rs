@@ -262,7 +262,15 @@ fn an_idle_cluster_replaces_the_objects_that_were_deleted() -> Result<()> {
     wait_for_verified(&side, 2)?;
     let store = side.cluster.file("store");
     std::fs::rename(&store, side.cluster.file("deleted"))?;
-    std::fs::create_dir_all(store)?;
+    std::fs::create_dir_all(&store)?;
+    // An empty directory may be the mount point of a share, so the operator must confirm it.
+    eventually("the advice", || {
+        let status = side.administer("backup status")?;
+        ensure!(status.contains("it is empty on this node"), "{status}");
+        Ok(())
+    })?;
+    ensure!(std::fs::read_dir(&store)?.next().is_none());
+    std::fs::write(store.join("README"), "")?;
     eventually("a new chain", || side.administer("backup restore default --as=again"))?;
     ensure!(side.administer("get key --keyspace=again")? == "key\nvalue");
     eventually("the problem", || {
