@@ -163,7 +163,7 @@ fn a_queue_keeps_few_ranges_and_the_boundary_of_its_operator() {
     })());
 }
 
-/// Seven ranges of more than 4 MiB lose five of six keys. They then merge until no two neighbours fit into a quarter of `--range-bytes`.
+/// Seven ranges of more than 4 MiB lose eleven of twelve keys. They then merge until no two neighbours fit into a quarter of `--range-bytes`.
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn ranges_that_have_lost_most_keys_merge() {
@@ -174,8 +174,8 @@ fn ranges_that_have_lost_most_keys_merge() {
         let mut groups = 0;
         while data_ranges(&cluster).map_or(true, |all| all.len() < 7) {
             ensure!(groups < 200, "the ranges do not split");
-            fill(&cluster, &format!("k{groups:03}/keep"), 8, 16 << 10)?;
-            fill(&cluster, &format!("k{groups:03}/old"), 40, 16 << 10)?;
+            fill(&cluster, &format!("k{groups:03}/keep"), 4, 16 << 10)?;
+            fill(&cluster, &format!("k{groups:03}/old"), 44, 16 << 10)?;
             groups += 1;
         }
         big(&cluster, "range split --yes z")?;
@@ -188,8 +188,12 @@ fn ranges_that_have_lost_most_keys_merge() {
         let size = |range: &Value| range["size_bytes"].as_u64().unwrap_or(0);
         let ranges = wait_for_ranges(&cluster, |all| {
             let Some((_, automatic)) = all.split_last() else { return false };
-            all.len() < 7
-                && automatic.windows(2).all(|two| size(&two[0]) + size(&two[1]) >= 2 << 20)
+            automatic.windows(2).all(|two| size(&two[0]) + size(&two[1]) >= 2 << 20)
+        })?;
+        // Splits can lag behind the writes, so the number of ranges does not show that any have merged.
+        wait_for("a merge", TIMEOUT, || {
+            let events = run(&cluster.endpoints(), "events --last 1000").ok()?;
+            events.contains("(small and idle)").then_some(())
         })?;
         println!("{:?}", ranges.iter().map(size).collect::<Vec<_>>());
         ensure!(hash(&cluster)? == expected);
