@@ -188,7 +188,9 @@ fn ranges_that_have_lost_most_keys_merge() {
         let size = |range: &Value| range["size_bytes"].as_u64().unwrap_or(0);
         let ranges = wait_for_ranges(&cluster, |all| {
             let Some((_, automatic)) = all.split_last() else { return false };
-            automatic.windows(2).all(|two| size(&two[0]) + size(&two[1]) >= 2 << 20)
+            // Until the compaction has freed the deleted keys, no two ranges fit.
+            automatic.iter().map(size).sum::<u64>() < groups * (96 << 10)
+                && automatic.windows(2).all(|two| size(&two[0]) + size(&two[1]) >= 2 << 20)
         })?;
         // Splits can lag behind the writes, so the number of ranges does not show that any have merged.
         wait_for("a merge", TIMEOUT, || {
