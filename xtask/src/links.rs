@@ -55,11 +55,14 @@ pub(crate) struct Link {
 
 /// Returns the links with relative targets outside code fences, in the order of their targets.
 pub(crate) fn links(page: &str) -> Vec<Link> {
-    let (mut found, mut fenced, mut line_start) = (Vec::new(), false, 0);
+    let mut found = Vec::new();
+    let mut fenced = false;
+    let mut line_start = 0;
     for line in page.split_inclusive('\n') {
         fenced ^= line.trim_start().starts_with("```");
         for (at, _) in line.match_indices("](").take_while(|_| !fenced) {
-            let (middle, rest) = (line_start + at, &line[at + 2..]);
+            let middle = line_start + at;
+            let rest = &line[at + 2..];
             let target = rest.split([')', ' ', '\n']).next().unwrap_or_default();
             if !target.contains("://") && !target.starts_with("mailto:") {
                 let text_start = page[..middle].rfind('[').map_or(middle, |at| at + 1);

@@ -141,7 +141,8 @@ fn crates(name: &str, target: &str) -> Result<Vec<Component>> {
         let text = |key: &str| {
             package[key].as_str().with_context(|| format!("{}: no {key}", package["id"]))
         };
-        let (name, version) = (text("name")?, text("version")?);
+        let name = text("name")?;
+        let version = text("version")?;
         // The line of one of our own crates ends with its path, so it differs.
         if linked.contains(format!("{name} v{version}").as_str()) {
             let directory = Path::new(text("manifest_path")?).with_file_name("");

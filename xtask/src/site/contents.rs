@@ -39,7 +39,9 @@ impl Contents {
 
     /// Takes the links in the column `page` of each table. `pages` has the path and the title of each page that must be in the site.
     fn new(index: &str, pages: &[(String, String)]) -> Result<Self> {
-        let (mut entries, mut part, mut lists_pages) = (Vec::new(), "", false);
+        let mut entries = Vec::new();
+        let mut part = "";
+        let mut lists_pages = false;
         for line in index.lines() {
             if line.starts_with("##") {
                 part = line.trim_start_matches('#').trim();
@@ -84,7 +86,8 @@ impl Contents {
 
     /// mdBook's `SUMMARY.md`. `path` returns where a page is in the site.
     pub(super) fn summary(&self, path: fn(&str) -> String) -> String {
-        let (mut summary, mut last_part) = (format!("[Quorate]({})\n", path(INDEX)), "");
+        let mut summary = format!("[Quorate]({})\n", path(INDEX));
+        let mut last_part = "";
         for Entry { part, title, page, is_nested } in &self.0 {
             if part != last_part {
                 let _infallible = writeln!(summary, "\n# {part}\n");

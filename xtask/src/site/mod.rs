@@ -43,8 +43,10 @@ pub(crate) fn run() -> Result<()> {
 
 /// Builds the site with this binary of the lab, checks all its links and anchors, and returns its directory.
 pub(crate) fn build(lab: &Path) -> Result<PathBuf> {
-    let (mdbook, lychee) = (tool("mdbook", "release")?, tool("lychee", "release")?);
-    let (book, site) = (target_dir().join("book"), target_dir().join("site"));
+    let mdbook = tool("mdbook", "release")?;
+    let lychee = tool("lychee", "release")?;
+    let book = target_dir().join("book");
+    let site = target_dir().join("site");
     recreate_dir(&book)?;
     recreate_dir(&site)?;
     copy_sources(&Contents::of_repository()?, &book)?;

@@ -11,7 +11,8 @@ pub(crate) fn write(root: clap::Command, directory: &Path) -> io::Result<u64> {
     std::fs::create_dir_all(directory)?;
     let mut root = root.disable_help_subcommand(true);
     root.build();
-    let (mut open, mut count) = (vec![root], 0);
+    let mut open = vec![root];
+    let mut count = 0;
     while let Some(command) = open.pop() {
         open.extend(command.get_subcommands().filter(|inner| !inner.is_hide_set()).cloned());
         let (name, text) = page(command)?;
