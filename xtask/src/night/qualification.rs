@@ -22,7 +22,8 @@ Runs the checks that a release must pass in addition to `cargo xtask night`: all
 binaries, 10,000 seeds, 100 generated lives, six hours of faults on real processes, fuzzing, and a cluster with
 arm64. It writes the result of each job into docs/trust.md. Commit first: results are recorded by commit.
 
-All jobs take about a day on two cores. A job that has passed is not repeated until the code changes.
+All jobs take about a day on two cores. A job that has passed is not repeated until the code changes. Runs with
+different jobs can share one clone, if they start a minute apart. Give the seeds a low priority with `nice` then.
 
   --only TEXT,...   run only the jobs whose name contains one of these texts, for example after a fix
   --minutes N       begin no job after N minutes; all end-to-end tests count as one job here

@@ -102,10 +102,14 @@ impl Bundle {
         let compiled = Self::compile(name, architecture)?;
         let bundle = Self { name, architecture, notices: Notices::of_binary(name, architecture)? };
         let directory = bundle.directory();
-        recreate_dir(&directory)?;
+        recreate_dir(&directory.join("completions"))?;
+        recreate_dir(&directory.join("man"))?;
+        // Another job of the qualification may start this binary at any time, so it must never be missing or incomplete.
+        let stripped = target_dir().join(format!("{}.{}", bundle.title(), std::process::id()));
         // The symbols remain, for backtraces and profiles.
         let strip = program(&architecture.tool("strip"), &["--strip-debug", "-o"]);
-        strip.arg(bundle.binary()).arg(compiled).run_quietly()?;
+        strip.arg(&stripped).arg(compiled).run_quietly()?;
+        std::fs::rename(&stripped, bundle.binary())?;
         let headers = program("readelf", &["--program-headers"]).arg(bundle.binary()).output()?;
         ensure!(
             !headers.contains("INTERP"),
