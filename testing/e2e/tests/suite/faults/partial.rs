@@ -353,16 +353,16 @@ fn a_pause_of_the_leader_fails_no_write() {
         let mut cluster = five(&files, |_| {})?;
         let traffic = Traffic::start(&endpoints(&cluster.servers), &["a"])?;
         for _ in 0..3 {
-            let leader = leaders(&cluster.endpoints())?["a"].clone();
-            let paused = cluster
-                .servers
-                .iter_mut()
-                .find(|one| one.settings.name == leader)
-                .context("no leader")?;
+            // After a pause, the leadership moves back to m2. Meanwhile the list may name no leader.
+            let index = wait_for("a leader", TIMEOUT, || {
+                let all = leaders(&cluster.endpoints()).ok()?;
+                cluster.servers.iter().position(|one| one.settings.name == all["a"])
+            })?;
+            let paused = &mut cluster.servers[index];
             paused.pause()?;
             std::thread::sleep(Duration::from_secs(5));
             paused.resume()?;
-            traffic.check(&format!("after a pause of {leader}"))?;
+            traffic.check(&format!("after a pause of {}", paused.settings.name))?;
         }
         Ok(())
     })());
