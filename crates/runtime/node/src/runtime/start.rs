@@ -27,7 +27,7 @@ use storage::{DataDir, DataDirError, EngineOptions, Identity};
 use tokio::sync::oneshot;
 use vfs::RealDisk;
 
-use self::join::{ask_members, block_on, join, refuse_other_cluster, refuse_second_life};
+use self::join::{ask_members, block_on, join, refuse_own_cluster, refuse_second_life};
 use super::clock::Clock;
 use super::core_thread::{self, Ended, Services};
 use super::gauges::Gauges;
@@ -156,9 +156,6 @@ impl Node {
             None => bootstrap_or_join(config, &links, &mut data)?,
         };
         let files = data.side_files();
-        if !began_empty && !config.join_urls.is_empty() && !transport::has_met_peer(&files) {
-            block_on(refuse_other_cluster(config, &links, identity))?;
-        }
         // A member must not reuse the id that it had while joining, if it loses its other files.
         files.remove(NEW_ID)?;
         let Memory { engine_cache_bytes, memtable_flush_bytes, memtable_bytes_max, .. } =
@@ -425,6 +422,7 @@ fn restore(
     let machine_config =
         keyspace::Config { member_id: identity.member_id, limits: config.limits.clone(), seed };
     let mut machine = Machine::open(state, machine_config.clone());
+    refuse_own_cluster(config, &data.side_files(), &machine.view(), node)?;
     let limits = ranges::normal_priority(config).state;
     let mut keyspaces = boot::recover_keyspaces(
         &mut log,

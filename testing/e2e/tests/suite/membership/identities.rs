@@ -182,20 +182,22 @@ fn a_first_node_that_has_served_again_reports_its_old_peer() -> Result<()> {
     Ok(())
 }
 
-/// Otherwise its clients would write to another cluster than its options name.
+/// Otherwise its clients would write to another cluster than its options name. No node of that cluster has to answer.
 #[test]
-#[ignore = "ci: starts two servers"]
+#[ignore = "ci: starts a server"]
 fn a_node_that_has_started_alone_does_not_ignore_join() -> Result<()> {
-    let start = || e2e::cluster::Cluster::start(&e2e::tools::quorate()?, 1);
-    let (cluster, mut alone) = (start()?, start()?);
+    let mut alone = e2e::cluster::Cluster::start(&e2e::tools::quorate()?, 1)?;
     let node = &mut alone.servers[0];
     node.terminate()?;
     node.settings.initial_cluster.clear();
-    node.settings.program.extra.push(format!("--join={}", cluster.servers[0].settings.peer_url()));
+    node.settings.program.extra.push("--join=http://127.0.0.1:1".to_owned());
     node.restart()?;
     ensure!(!node.wait_exit(TIMEOUT)?.success(), "{}", node.log_end());
     ensure!(node.log_end().contains("has a cluster of its own"), "{}", node.log_end());
-    Ok(())
+
+    node.settings.program.extra.pop();
+    node.restart()?;
+    node.wait_ready()
 }
 
 /// The log of an idle node grows, so its position no longer shows the rollback.

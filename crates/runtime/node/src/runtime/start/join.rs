@@ -3,11 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use catalog::Catalog as _;
 use cluster_version::ClusterVersion;
 use net::Url;
-use storage::Identity;
+use storage::{Identity, SideFiles};
+use vfs::RealDisk;
 
 use super::StartError;
+use crate::NodeId;
 use crate::config::Config;
 use crate::retry::{self, Backoff};
 use crate::transport::hello::{DescribedMember, HelloError};
@@ -77,23 +80,30 @@ pub(super) async fn refuse_second_life(
     Ok(())
 }
 
-/// Refuses to start a node with `--join` that has bootstrapped a cluster of its own before, because the option would have no effect. The caller
-/// has checked that the node has never met a peer. Otherwise its cluster may simply have outlived the address in the option.
-pub(super) async fn refuse_other_cluster(
+/// Refuses to start a node with `--join` that has bootstrapped a cluster of its own before. The option would have no effect, and the node would
+/// acknowledge writes that the other cluster never gets.
+///
+/// Such a node is the only member in its catalog, and has never met a peer. A node that has joined is never alone before it has met one. This
+/// function asks no other node: that may be down, and two clusters that began with the same settings have the same id.
+pub(super) fn refuse_own_cluster(
     config: &Config,
-    links: &Links,
-    identity: Identity,
+    files: &SideFiles<RealDisk>,
+    catalog: &mvcc::View,
+    node: NodeId,
 ) -> Result<(), StartError> {
-    for url in others(config) {
-        let described = ask_member(links, &url, identity.cluster_id).await?;
-        if described.is_some_and(|described| described.cluster_id != identity.cluster_id) {
-            return Err(StartError::Join(format!(
-                "{} has a cluster of its own, which is not that of {url}. To join, delete this directory with its data. To keep it, remove --join",
-                config.data_dir.display()
-            )));
-        }
+    if config.join_urls.is_empty() || transport::has_met_peer(files) {
+        return Ok(());
     }
-    Ok(())
+    let members = catalog.members().unwrap_or_default();
+    if !matches!(&members[..], [only] if only.id == node.0) {
+        return Ok(());
+    }
+    Err(StartError::Join(format!(
+        "{} has a cluster of its own, so this node cannot join {}. To join, delete this directory with its data. To keep it, remove --join and \
+         --join-token",
+        config.data_dir.display(),
+        config.join_urls.join(", ")
+    )))
 }
 
 /// Requests the cluster id and the member list from the member at this URL, if it is running. A member that has
