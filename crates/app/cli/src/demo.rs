@@ -89,7 +89,7 @@ impl DemoArgs {
     /// Runs the demo until the user quits or the time is over, and then stops all members.
     ///
     /// # Errors
-    /// If a member cannot be started or the terminal cannot be used.
+    /// If a member cannot be started, if the terminal cannot be used, or if a result of the tour is wrong.
     pub(crate) async fn run(self) -> Result<()> {
         let program = match &self.program {
             Some(program) => program.clone(),
@@ -100,14 +100,14 @@ impl DemoArgs {
         let console = Console::start().await.map_err(Exit::io)?;
         services::start(client::Client::new(watcher.client_config())).await.map_err(Exit::io)?;
         let deadline = self.limit.and_then(|limit| Instant::now().checked_add(limit));
-        let tour = if self.no_tour {
+        let mut tour = if self.no_tour {
             None
         } else {
             Some(Tour::start(watcher.client_config(), &members.create_backup_dir()?))
         };
         let plain = self.plain || !std::io::stdout().is_terminal();
         let shown = tokio::select! {
-            shown = self.show(&mut members, &mut watcher, console, tour, plain) => shown,
+            shown = self.show(&mut members, &mut watcher, console, tour.as_mut(), plain) => shown,
             () = stop_signal() => Ok(()),
             () = hang_up() => Ok(()),
             () = until(deadline) => Ok(()),
@@ -116,7 +116,11 @@ impl DemoArgs {
         let text = format!("stopping {} members\n", members.len());
         let printed = if plain { Ok(()) } else { print_text(&text) };
         members.end().await;
-        shown.and(printed)
+        shown.and(printed)?;
+        match tour.and_then(|tour| tour.progress.borrow().failed_chapter()) {
+            Some(title) => Err(Exit::failed(format!("the tour has a wrong result in {title:?}"))),
+            None => Ok(()),
+        }
     }
 
     /// Shows the state of the cluster until the user quits.
@@ -125,7 +129,7 @@ impl DemoArgs {
         members: &mut Members,
         watcher: &mut Watcher,
         mut console: Console,
-        mut tour: Option<Tour>,
+        mut tour: Option<&mut Tour>,
         plain: bool,
     ) -> Result<()> {
         let mut history = History::new(Instant::now());

@@ -46,6 +46,11 @@ impl Progress {
         self.outcomes.push(holds);
     }
 
+    /// The title of the first chapter with a wrong result.
+    pub(crate) fn failed_chapter(&self) -> Option<&'static str> {
+        self.outcomes.iter().position(|holds| !holds).map(|index| TITLES[index])
+    }
+
     pub(crate) fn has_ended(&self) -> bool {
         self.outcomes.len() == TITLES.len()
     }
@@ -108,6 +113,7 @@ mod tests {
             assert!(progress.transcript().starts_with(&before));
         }
         assert!(progress.has_ended());
+        assert_eq!(progress.failed_chapter(), Some(TITLES[1]));
         let failed = format!("   {FAILED}");
         let expected = [TITLES[0], "   seen", TITLES[1], "   seen", &failed, TITLES[2], "   seen"];
         assert_eq!(progress.transcript(), expected);
