@@ -92,8 +92,8 @@ methods! {
     /// The calls of one node of Quorate to another.
     peer = "quorate.peer.Peer" {
         REPLICAS = "PeerReplicas", REPORT = "PeerReport", RECOVER = "PeerRecover",
-        DUMP = "PeerDump", PORT = "PeerPort", CLOCK = "PeerClock", COMMIT_WAIT = "PeerCommitWait",
-        ROOT_LOGIN = "PeerRootLogin", ROTATE_TOKEN_KEY = "PeerRotateTokenKey",
+        DUMP = "PeerDump", PORT = "PeerPort", STORE = "PeerStore", CLOCK = "PeerClock",
+        COMMIT_WAIT = "PeerCommitWait", ROOT_LOGIN = "PeerRootLogin", ROTATE_TOKEN_KEY = "PeerRotateTokenKey",
     }
     /// Commit times. Only Quorate has this service.
     times = "quorate.v1.Times" {

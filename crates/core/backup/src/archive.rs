@@ -443,23 +443,3 @@ pub(crate) fn description_of(head: &Head) -> Result<Option<Description>, BackupE
     };
     Ok(Some(Description { keyspace, follow, version }))
 }
-
-/// Checks that a store permits all that backups need, with an object whose name contains the random `nonce`.
-///
-/// # Errors
-/// If a request fails, or if the store overwrites objects although it is asked not to (B1).
-pub async fn probe(io: &Io, nonce: u64) -> Result<(), BackupError> {
-    let name = format!("probes/{nonce:016x}");
-    io.create(&name, "first".into()).await?;
-    let is_overwritten =
-        io.create(&name, "second".into()).await? || io.get(&name).await? != "first";
-    io.list("probes", None).await?;
-    io.delete(vec![name.clone()]).await?;
-    if is_overwritten {
-        return Err(BackupError::invalid(
-            &name,
-            "the store has overwritten it: use one that supports conditional puts",
-        ));
-    }
-    Ok(())
-}

@@ -97,6 +97,7 @@ impl Administration for Admin {
             AdminCall::PeerPort => Handler::unary(|context, request| async move {
                 ports::report(&self.ports, context, request).await
             }),
+            AdminCall::PeerStore => Handler::unary(backups::probe_for_peer),
             AdminCall::PeerClock => Handler::unary(clocks::report),
             AdminCall::PeerCommitWait => Handler::unary(commit_wait::store_commit_wait),
             AdminCall::PeerRootLogin => Handler::unary(tenants::check_root_login),

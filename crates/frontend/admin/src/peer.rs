@@ -52,6 +52,32 @@ where
     calls.join_all().await.into_iter().collect()
 }
 
+/// Asks all other running nodes whether they can use something that every node needs. Returns the first refusal, with the name of its node.
+/// Ignores a node that does not answer, so that one failed node blocks no command.
+pub(crate) async fn ask_for_consent<Q: Message + Clone + 'static>(
+    context: &Context,
+    call: (Call, Duration),
+    request: &Q,
+    needed: &str,
+) -> Result<(), Failure> {
+    let handle = &context.keyspace.node;
+    let nodes = handle.nodes();
+    let others = nodes.iter().filter(|node| node.is_up() && node.id != handle.member_id());
+    let requests = others.clone().map(|node| (node.id, request.clone()));
+    let answers = ask::<_, pb::Done>(&context.api, call, requests).await;
+    for node in others {
+        if let Some(Err(failure)) = answers.get(&node.id)
+            && failure.code == Code::FailedPrecondition
+        {
+            let name = node.label();
+            let message =
+                format!("{} (on node {name}; every node needs {needed})", failure.message);
+            return Err(Failure { message: message.into(), ..*failure });
+        }
+    }
+    Ok(())
+}
+
 /// Returns the ids of those of these ranges that are placed on `node`.
 pub(crate) fn ranges_on(keyspaces: &[Placed], node: &placement::Node) -> Vec<u64> {
     let ranges = keyspaces.iter().map(|placed| &placed.range);

@@ -306,6 +306,7 @@ calls! {
         PeerReport = peer::REPORT, Unary;
         PeerRecover = peer::RECOVER, Unary;
         PeerPort = peer::PORT, Unary;
+        PeerStore = peer::STORE, Unary;
         PeerClock = peer::CLOCK, Unary;
         PeerCommitWait = peer::COMMIT_WAIT, Unary;
         PeerRootLogin = peer::ROOT_LOGIN, Unary;

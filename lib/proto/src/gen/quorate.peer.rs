@@ -168,6 +168,16 @@ pub struct PeerPortRequest {
     #[prost(uint32, tag = "2")]
     pub port: u32,
 }
+/// Lets a node test an object store for backups. The call fails if the node cannot use the store, or reaches another one than the caller.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerStoreRequest {
+    /// The store.
+    #[prost(message, optional, tag = "1")]
+    pub location: ::core::option::Option<super::v1::BackupLocation>,
+    /// The number of the probe that the caller has created there.
+    #[prost(fixed64, tag = "2")]
+    pub nonce: u64,
+}
 /// Asks a node about its replicas.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerReplicasRequest {

@@ -172,7 +172,7 @@ mod tests {
             slots.acquire(TenantId::Default).await.into(),
         );
         tokio::select! {
-            _ = store.run(async |io| backup::probe(&io, 1).await) => unreachable!(),
+            _ = store.run(async |io| backup::Probe { nonce: 1 }.create(&io).await) => unreachable!(),
             () = silent.0.notified() => {}
         }
         drop(store);

@@ -10,6 +10,7 @@ use catalog::{BackupAction, BackupChange, Backups};
 use proto::quorate::v1::{self as pb, backup_configure_request::Action};
 use serde_json::json;
 
+use super::probe::{probe_everywhere, probe_here};
 use super::{audited_location, plain_url, store_at, targets_for};
 use crate::archives::{Store, refusal};
 use crate::keyspaces::{administer, find};
@@ -57,7 +58,8 @@ pub(crate) async fn configure(
     targets_for(&handle, name)
 }
 
-/// Makes a location the backup target of the cluster, like `quorate backup enable`, but with the permissions of this node. Writes nothing
+/// Makes a location the backup target of the cluster, like `quorate backup enable`, but with the permissions of this node. Only this node tests
+/// the store, because the others may not have started yet. Writes nothing
 /// if the cluster already has this target with the same interval and retention. A value of 0 in `policy` matches any.
 ///
 /// # Errors
@@ -70,7 +72,8 @@ pub async fn enable_backups(
     let backups = Backups::of(&catalog.read_index().await?)?;
     let present = backups.settings.target.and_then(|id| backups.targets.get(&id));
     let open = |location| Store::open(catalog.stores(), location);
-    let location = tested(&backups, present.map(|target| &target.location), location, open).await?;
+    let replaced = present.map(|target| &target.location);
+    let location = tested(&backups, replaced, location, open, probe_here).await?;
     if let Some(target) = present
         && target.location == location
         && [0, target.policy.interval_ms].contains(&policy.interval_ms)
@@ -88,7 +91,7 @@ pub async fn enable_backups(
     Ok(catalog.change_backups(keyspace::Caller::Node, change).await?)
 }
 
-fn random() -> u64 {
+pub(super) fn random() -> u64 {
     RandomState::new().hash_one(())
 }
 
@@ -126,9 +129,9 @@ async fn location_to_enable(
             key_id: 0,
         };
     }
-    tested(&backups, replaced, location, async |location| store_at(context, location).await)
-        .await
-        .map(Some)
+    let open = async |location| store_at(context, location).await;
+    let probe = async |store: &Store| probe_everywhere(context, store).await;
+    tested(&backups, replaced, location, open, probe).await.map(Some)
 }
 
 /// Checks a location, and tests its store unless the cluster uses it already.
@@ -137,6 +140,7 @@ async fn tested(
     replaced: Option<&Location>,
     location: Location,
     open: impl AsyncFnOnce(Location) -> Result<Store, Failure>,
+    probe: impl AsyncFnOnce(&Store) -> Result<(), Failure>,
 ) -> Result<Location, Failure> {
     let known: Vec<_> = backups.targets.values().map(|target| &target.location).collect();
     let is_encrypted = |one: &&&Location| {
@@ -155,7 +159,7 @@ async fn tested(
     let store = open(location).await?;
     // Do not probe a known location, because an operator must be able to raise the limit of a target while its store is down.
     if !known.contains(&store.location()) {
-        store.run(async |io| backup::probe(&io, random()).await).await?;
+        probe(&store).await?;
     }
     Ok(store.location().clone())
 }

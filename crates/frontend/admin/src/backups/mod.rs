@@ -3,6 +3,7 @@
 //! The node of the client reads the store itself, with [`crate::archives`]. Only a few calls do so at a time, and the others wait.
 
 mod configure;
+mod probe;
 mod restore;
 mod write_back;
 
@@ -23,6 +24,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::configure::configure;
 pub use self::configure::enable_backups;
+pub(crate) use self::probe::probe_for_peer;
 use crate::archives::{self, Candidate, Events, Expected, Inspection, OpenArchive, Store, refusal};
 use crate::keyspaces::administer;
 

@@ -89,25 +89,7 @@ pub(crate) async fn probe_for_peer(
 /// Checks that all other running nodes can use the source. Every node forwards calls to it, so every node needs the credential files and a
 /// network route.
 async fn probe_from_others(context: &Context, source: &pb::Source) -> Result<(), Failure> {
-    let handle = &context.keyspace.node;
-    let nodes = handle.nodes();
-    let others = nodes.iter().filter(|node| node.is_up() && node.id != handle.member_id());
-    let requests = others.clone().map(|node| (node.id, source.clone()));
-    let answers =
-        peer::ask::<_, pb::Done>(&context.api, (Call::PeerProbe, PROBE_TIMEOUT), requests).await;
-    for node in others {
-        if let Some(Err(failure)) = answers.get(&node.id)
-            && failure.code == Code::FailedPrecondition
-        {
-            let message = format!(
-                "{} (on node {}; every node needs the source)",
-                failure.message,
-                node.label()
-            );
-            return Err(Failure { message: message.into(), ..*failure });
-        }
-    }
-    Ok(())
+    peer::ask_for_consent(context, (Call::PeerProbe, PROBE_TIMEOUT), source, "the source").await
 }
 
 /// Validates a request without contacting the source. Returns the first mistake, if any.

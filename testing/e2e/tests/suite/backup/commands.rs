@@ -284,6 +284,39 @@ fn a_bad_object_or_key_is_named_and_changes_nothing() {
     })());
 }
 
+/// Each node uploads the keyspaces that it leads. So a node with its own directory would keep a part of the backups on its own disk.
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn each_node_must_reach_the_same_store() -> Result<()> {
+    let files = files()?;
+    let mut secure = start(&files, 3, "")?;
+    // This path leads to the working directory of the process that uses it.
+    let enable = "backup enable file:///proc/self/cwd --encryption-key=@backup.key";
+    let start_in = |secure: &mut Secure<'_>, index: usize, directory: &str| {
+        let node = &mut secure.cluster.servers[index];
+        node.terminate()?;
+        let directory = format!("--chdir={}", files.path(directory).display());
+        node.settings.program.wrapper = vec!["env".to_owned(), directory];
+        node.restart()?;
+        for node in &secure.cluster.servers {
+            let status = format!("status --endpoints={}", node.settings.client_url());
+            wait_for("all nodes", TIMEOUT, || secure.prints(&status, "nodes up: 3 of 3").ok())?;
+        }
+        anyhow::Ok(())
+    };
+    for (index, directory) in ["own", "store", "store"].into_iter().enumerate() {
+        start_in(&mut secure, index, directory)?;
+    }
+    for node in &secure.cluster.servers[..2] {
+        let line = format!("{enable} --endpoints={}", node.settings.client_url());
+        refused(secure.run(&line), "is not the same on all nodes")?;
+    }
+    refused(secure.run("backup enable --retention=1d --yes"), "there is no such target")?;
+
+    start_in(&mut secure, 0, "store")?;
+    secure.prints(enable, "Keyspaces backed up: 2")
+}
+
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn two_clusters_share_a_url() {
