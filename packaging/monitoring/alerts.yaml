@@ -1,6 +1,6 @@
 # Alert rules for Prometheus. They expect a job named `quorate` with one target for each member, and a job named
 # `quorate-keyspaces` for the path /metrics/keyspaces of the same targets. The links in `runbook` are
-# relative to the documentation: docs/guides/ in the repository, /usr/share/doc/quorate/ in the Debian package.
+# relative to docs/guides/, which the Debian package installs in /usr/share/doc/quorate/.
 groups:
   # One alert for each kind of problem. `quorate status` has the start and the remedy. Alerts about keyspaces have the label
   # `keyspace`, so that you can route them to tenants. A cluster with users shows it only on --listen-metrics-urls; otherwise
