@@ -68,7 +68,7 @@ pub use index::Author;
 pub use indexer::{Indexer, Report, Roster, Round};
 pub use memory::MemoryStore;
 pub use names::{ArchiveId, BaseName, ChainId, InvalidId};
-pub use probe::Probe;
+pub use probe::{Probe, TARGET_MARK, mark_as_target};
 pub use restore::{NewRange, StateReader, build_range};
 pub use status::Status;
 pub use stream::{Action, Finished, Purpose};

@@ -5,6 +5,17 @@ use crate::{BackupError, Io};
 const DIRECTORY: &str = "probes";
 const CONTENT: &str = "first";
 
+/// The name of the object that marks a store as a target for backups. A directory without it may be the mount point of a missing share.
+pub const TARGET_MARK: &str = "quorate-backups";
+
+/// Creates the object [`TARGET_MARK`], unless it exists. The caller must have tested the store.
+///
+/// # Errors
+/// If the request fails.
+pub async fn mark_as_target(io: &Io) -> Result<(), BackupError> {
+    io.create(TARGET_MARK, bytes::Bytes::new()).await.map(drop)
+}
+
 /// A small object outside of all archives. One node creates it, and the others must find it: otherwise they use different stores.
 #[derive(Clone, Copy, Debug)]
 pub struct Probe {

@@ -18,6 +18,7 @@ use prost::Message;
 use proto::quorate::peer as peer_pb;
 use proto::quorate::v1 as pb;
 
+use crate::archives::refusal;
 use crate::heat;
 
 /// The number of replicas that the core describes in one request, so that it is not blocked for long.
@@ -53,7 +54,8 @@ where
 }
 
 /// Asks all other running nodes whether they can use something that every node needs. Returns the first refusal, with the name of its node.
-/// Ignores a node that does not answer, so that one failed node blocks no command.
+/// Ignores a node that is unreachable or goes down, so that one failed node blocks no command. But a node that stays up and does not answer in
+/// time counts as a refusal: its test probably hangs.
 pub(crate) async fn ask_for_consent<Q: Message + Clone + 'static>(
     context: &Context,
     call: (Call, Duration),
@@ -63,17 +65,20 @@ pub(crate) async fn ask_for_consent<Q: Message + Clone + 'static>(
     let handle = &context.keyspace.node;
     let nodes = handle.nodes();
     let others = nodes.iter().filter(|node| node.is_up() && node.id != handle.member_id());
-    let requests = others.clone().map(|node| (node.id, request.clone()));
+    let requests = others.map(|node| (node.id, request.clone()));
     let answers = ask::<_, pb::Done>(&context.api, call, requests).await;
-    for node in others {
-        if let Some(Err(failure)) = answers.get(&node.id)
-            && failure.code == Code::FailedPrecondition
-        {
-            let name = node.label();
-            let message =
-                format!("{} (on node {name}; every node needs {needed})", failure.message);
-            return Err(Failure { message: message.into(), ..*failure });
-        }
+    for node in handle.nodes().iter() {
+        let reason = match answers.get(&node.id) {
+            Some(Err(failure)) if failure.code == Code::FailedPrecondition => {
+                failure.message.to_string()
+            }
+            Some(Err(failure)) if failure.code == Code::DeadlineExceeded && node.is_up() => {
+                format!("the test has not ended within {} s", call.1.as_secs())
+            }
+            _ => continue,
+        };
+        let name = node.label();
+        return Err(refusal(format!("{reason} (on node {name}; every node needs {needed})")));
     }
     Ok(())
 }

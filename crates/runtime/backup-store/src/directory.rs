@@ -1,8 +1,8 @@
 //! Objects as files below a directory, which several machines may share. All functions block.
 //!
 //! The local store of `object_store` does not sort its listings, and creates a missing root. This module never creates the root,
-//! because backups would go to a local disk while a share is not mounted. For the same reason, it adds nothing of an archive to an empty root,
-//! which is what a mount point looks like. The probe of `backup enable` leaves [`INCOMPLETE`] in the real one.
+//! because backups would go to a local disk while a share is not mounted. For the same reason, it adds nothing of an archive to a root
+//! with neither [`TARGET_MARK`] nor an archive. That may be a mount point, even if it has other files.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -12,8 +12,8 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use backup::ArchiveId;
 use backup::store::{NAMES_MAX, StoreError, StoreReply, StoreRequest, StoreResult};
+use backup::{ArchiveId, TARGET_MARK};
 
 use crate::address::{is_name, prefix_of};
 use crate::envelope;
@@ -35,6 +35,10 @@ pub(crate) fn check_root(root: &Path) -> Result<(), LocationError> {
         Err(error) => error,
     };
     Err(LocationError::NoDirectory { root: root.to_owned(), cause })
+}
+
+fn is_of_archive(name: &str) -> bool {
+    name.split_once('/').is_some_and(|(id, _)| id.parse::<ArchiveId>().is_ok())
 }
 
 /// Executes one request.
@@ -85,13 +89,17 @@ impl<'a> Directory<'a> {
         Ok(Ok(reply))
     }
 
+    fn is_target(&self) -> io::Result<bool> {
+        Ok(self.root.join(TARGET_MARK).try_exists()?
+            || self.entries("")?.iter().any(|name| is_of_archive(name)))
+    }
+
     fn create(&self, name: &str, object: &[u8]) -> io::Result<StoreResult> {
-        let is_of_archive =
-            name.split('/').next().is_some_and(|id| id.parse::<ArchiveId>().is_ok());
-        if is_of_archive && fs::read_dir(self.root)?.next().is_none() {
-            return Err(io::Error::other(
-                "it is empty on this node, so it is not the one that all nodes share: mount that. If it was emptied on purpose, create any file in it",
-            ));
+        if is_of_archive(name) && !self.is_target()? {
+            return Err(io::Error::other(format!(
+                "it has no backups on this node, so it is not the one that all nodes share: mount that. If it was emptied on purpose, create the \
+                 file {TARGET_MARK} in it"
+            )));
         }
         let incomplete = self.root.join(INCOMPLETE);
         create_directory(&incomplete)?;

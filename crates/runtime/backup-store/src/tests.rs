@@ -172,14 +172,17 @@ fn files_are_private_and_remainders_of_crashes_do_no_harm() {
 
 /// A node on which the share is not mounted would keep its backups on its own disk.
 #[test]
-fn an_empty_directory_takes_an_archive_only_after_a_probe() {
+fn a_directory_takes_its_first_archive_only_with_the_mark() {
     let (root, progress) =
         (tempdir().unwrap(), crate::progress::Progress::new(tokio::time::Instant::now(), None));
     let execute =
         |request| crate::directory::Directory::new(root.path(), &progress).execute(request, 100);
+    // A refused `backup enable` can leave files behind.
+    execute(create("probes/1")).unwrap();
     let error = execute(create("00000000000000ab/index/1")).unwrap_err();
     assert!(error.to_string().contains("mount that"), "{error}");
-    execute(create("probes/1")).unwrap();
-    execute(StoreRequest::Delete(vec!["probes/1".to_owned()])).unwrap();
+    execute(create(backup::TARGET_MARK)).unwrap();
     execute(create("00000000000000ab/index/1")).unwrap();
+    execute(StoreRequest::Delete(vec![backup::TARGET_MARK.to_owned()])).unwrap();
+    execute(create("00000000000000ab/index/2")).unwrap();
 }

@@ -134,7 +134,7 @@ async fn location_to_enable(
     tested(&backups, replaced, location, open, probe).await.map(Some)
 }
 
-/// Checks a location, and tests its store unless the cluster uses it already.
+/// Checks a location, and tests and marks its store unless the cluster uses it already.
 async fn tested(
     backups: &Backups,
     replaced: Option<&Location>,
@@ -160,6 +160,7 @@ async fn tested(
     // Do not probe a known location, because an operator must be able to raise the limit of a target while its store is down.
     if !known.contains(&store.location()) {
         probe(&store).await?;
+        store.run(async |io| backup::mark_as_target(&io).await).await?;
     }
     Ok(store.location().clone())
 }

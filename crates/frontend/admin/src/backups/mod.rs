@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use api::audit::short;
+use api::pool::Slot;
 use api::pool::run_blocking;
 use api::{Context, Failure, Handler, ResponseStream};
 use backup::ArchiveId;
@@ -111,7 +112,11 @@ fn targets_for(handle: &Handle, keyspace: Option<&str>) -> Result<pb::BackupTarg
 
 /// Waits for a slot, and checks a location that the client has sent.
 async fn store_at(context: &Context, location: Location) -> Result<Store, Failure> {
-    let slot = context.keyspace.pools.archives().await;
+    store_with(context.keyspace.pools.archives().await, context, location).await
+}
+
+/// Like [`store_at`], for a caller that has a slot.
+async fn store_with(slot: Slot, context: &Context, location: Location) -> Result<Store, Failure> {
     Store::of_call(
         context.keyspace.node.stores(),
         location,

@@ -9,12 +9,12 @@ use proto::quorate::peer::PeerStoreRequest;
 use proto::quorate::v1 as pb;
 
 use super::configure::random;
-use super::store_at;
+use super::store_with;
 use crate::archives::{Store, refusal};
 use crate::peer;
 
-/// How long another node may take to test the store. It is more than the time after which a request to a silent store fails.
-const PEER_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long another node may take to test the store. A node that cannot connect gives up after 53 s, and then knows the reason.
+const PEER_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Tests a store from this node.
 pub(super) async fn probe_here(store: &Store) -> Result<(), Failure> {
@@ -36,7 +36,8 @@ pub(crate) async fn probe_for_peer(
     PeerStoreRequest { location, nonce }: PeerStoreRequest,
 ) -> Result<pb::Done, Failure> {
     peer::node_of(&context)?;
-    let store = store_at(&context, location.unwrap_or_default()).await?;
+    let slot = context.keyspace.pools.probes().await;
+    let store = store_with(slot, &context, location.unwrap_or_default()).await?;
     // This read comes first, so that the node writes nothing to a wrong directory.
     if !store.run(async move |io| Probe { nonce }.exists(&io).await).await? {
         return Err(refusal(format!(

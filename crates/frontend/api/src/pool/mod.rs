@@ -63,6 +63,7 @@ pub struct Pools {
     snapshots: Arc<Slots>,
     backups: Arc<Slots>,
     archives: Arc<Slots>,
+    probes: Arc<Slots>,
     /// The long reads that run now.
     pub running: RunningReads,
     pub(crate) waiting_logins: Gauge,
@@ -88,6 +89,7 @@ impl Pools {
             snapshots: slots("snapshots", SHARED_SNAPSHOTS, limits.snapshots_max),
             backups: Slots::new(SHARED_SNAPSHOTS, SHARED_SNAPSHOTS, gauge("backups")),
             archives: Slots::new(ARCHIVE_CALLS, ARCHIVE_CALLS, gauge("archives")),
+            probes: Slots::new(ARCHIVE_CALLS, ARCHIVE_CALLS, gauge("probes")),
             running: RunningReads::new(pinned_bytes_max, registry),
             waiting_logins: gauge("logins"),
             stalled_snapshots: Counter::default(),
@@ -134,6 +136,12 @@ impl Pools {
     /// Waits until the call of an administrator may use object stores.
     pub async fn archives(&self) -> Slot {
         self.archives.acquire(TenantId::Default).await
+    }
+
+    /// Waits until this node may test an object store for another one. That node holds a slot for archives meanwhile, so nodes that ask each
+    /// other would deadlock on those.
+    pub async fn probes(&self) -> Slot {
+        self.probes.acquire(TenantId::Default).await
     }
 
     /// Waits for a slot for a snapshot. A snapshot of `default`, or one that a node requests, uses the separate slots for backups, because

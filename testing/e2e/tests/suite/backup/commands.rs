@@ -307,11 +307,20 @@ fn each_node_must_reach_the_same_store() -> Result<()> {
     for (index, directory) in ["own", "store", "store"].into_iter().enumerate() {
         start_in(&mut secure, index, directory)?;
     }
-    for node in &secure.cluster.servers[..2] {
-        let line = format!("{enable} --endpoints={}", node.settings.client_url());
-        refused(secure.run(&line), "is not the same on all nodes")?;
-    }
+    // Each node gets more calls than it has slots for archives, and must still answer the others.
+    std::thread::scope(|scope| {
+        let nodes = secure.cluster.servers.iter().cycle().take(18);
+        let lines =
+            nodes.map(|node| format!("{enable} --endpoints={}", node.settings.client_url()));
+        let secure = &secure;
+        let calls: Vec<_> = lines.map(|line| scope.spawn(move || secure.run(&line))).collect();
+        calls.into_iter().try_for_each(|call| {
+            refused(call.join().expect("a call"), "is not the same on all nodes")
+        })
+    })?;
     refused(secure.run("backup enable --retention=1d --yes"), "there is no such target")?;
+    // Otherwise the first node would use its own directory whenever it lacks the share.
+    ensure!(!files.path("own/quorate-backups").exists());
 
     start_in(&mut secure, 0, "store")?;
     secure.prints(enable, "Keyspaces backed up: 2")

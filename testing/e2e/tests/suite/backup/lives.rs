@@ -266,11 +266,11 @@ fn an_idle_cluster_replaces_the_objects_that_were_deleted() -> Result<()> {
     // An empty directory may be the mount point of a share, so the operator must confirm it.
     eventually("the advice", || {
         let status = side.administer("backup status")?;
-        ensure!(status.contains("it is empty on this node"), "{status}");
+        ensure!(status.contains("it has no backups on this node"), "{status}");
         Ok(())
     })?;
     ensure!(std::fs::read_dir(&store)?.next().is_none());
-    std::fs::write(store.join("README"), "")?;
+    std::fs::write(store.join("quorate-backups"), "")?;
     eventually("a new chain", || side.administer("backup restore default --as=again"))?;
     ensure!(side.administer("get key --keyspace=again")? == "key\nvalue");
     eventually("the problem", || {

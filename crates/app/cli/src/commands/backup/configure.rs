@@ -24,7 +24,7 @@ const LAST_UPLOAD_MAX: Duration = Duration::from_secs(10);
 
 /// Back up all present and future keyspaces continuously, or change how
 ///
-/// Each running node first tests the object store. The command then waits until each keyspace can be restored. The nodes continue without it.
+/// Each running node first tests the object store, if it is new. The command then waits until each keyspace can be restored. The nodes continue without it.
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 Keep a copy of the key outside of the cluster: a restore needs the URL, the key, and nothing else.
