@@ -166,7 +166,7 @@ impl Node {
         if is_rolled_back && !config.force_new_cluster {
             return Err(StartError::RolledBack);
         }
-        let parts = restore(config, &data, identity)?;
+        let parts = restore(config, &links, &data, identity)?;
         if is_rolled_back {
             files.remove(ROLLED_BACK)?;
         }
@@ -386,6 +386,7 @@ struct Parts {
 
 fn restore(
     config: &Config,
+    links: &Links,
     data: &DataDir<RealDisk>,
     identity: Identity,
 ) -> Result<Parts, StartError> {
@@ -422,7 +423,7 @@ fn restore(
     let machine_config =
         keyspace::Config { member_id: identity.member_id, limits: config.limits.clone(), seed };
     let mut machine = Machine::open(state, machine_config.clone());
-    refuse_own_cluster(config, &data.side_files(), &machine.view(), node)?;
+    refuse_own_cluster(config, links, identity, &data.side_files(), &machine.view())?;
     let limits = ranges::normal_priority(config).state;
     let mut keyspaces = boot::recover_keyspaces(
         &mut log,

@@ -187,10 +187,35 @@ fn a_first_node_that_has_served_again_reports_its_old_peer() -> Result<()> {
 #[ignore = "ci: starts a server"]
 fn a_node_that_has_started_alone_does_not_ignore_join() -> Result<()> {
     let mut alone = e2e::cluster::Cluster::start(&e2e::tools::quorate()?, 1)?;
-    let node = &mut alone.servers[0];
+    run(&alone.endpoints(), "member add never --learner --peer-urls=http://127.0.0.1:2")?;
+    refuses_to_join(&mut alone.servers[0], "http://127.0.0.1:1")
+}
+
+/// The last node of a cluster may still have the option with which it has joined.
+#[test]
+#[ignore = "ci: starts two clusters"]
+fn a_node_that_has_had_a_peer_ignores_join_unless_it_names_another_cluster() -> Result<()> {
+    let start = || e2e::cluster::Cluster::start(&e2e::tools::quorate()?, 1);
+    let (mut own, other) = (start()?, start()?);
+    let first = own.endpoints();
+    let token = format!("--join-token={}", run(&first, "node token")?);
+    own.join(own.joining_node("m2", &[&token])?)?.wait_ready()?;
+    eventually("the removal", || run(&first, "node decommission m2 --force"))?;
+    let removed = own.servers[1].settings.peer_url();
+    let node = &mut own.servers[0];
+    refuses_to_join(node, &other.servers[0].settings.peer_url())?;
+
+    node.terminate()?;
+    node.settings.program.extra.push(format!("--join={removed}"));
+    node.restart()?;
+    node.wait_ready()
+}
+
+/// Checks that a running node does not start again with `--join`, but does without it.
+fn refuses_to_join(node: &mut Server, url: &str) -> Result<()> {
     node.terminate()?;
     node.settings.initial_cluster.clear();
-    node.settings.program.extra.push("--join=http://127.0.0.1:1".to_owned());
+    node.settings.program.extra.push(format!("--join={url}"));
     node.restart()?;
     ensure!(!node.wait_exit(TIMEOUT)?.success(), "{}", node.log_end());
     ensure!(node.log_end().contains("has a cluster of its own"), "{}", node.log_end());

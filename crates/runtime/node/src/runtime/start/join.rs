@@ -10,9 +10,9 @@ use storage::{Identity, SideFiles};
 use vfs::RealDisk;
 
 use super::StartError;
-use crate::NodeId;
 use crate::config::Config;
 use crate::retry::{self, Backoff};
+use crate::side_files::INITIAL_MEMBERS;
 use crate::transport::hello::{DescribedMember, HelloError};
 use crate::transport::{self, Description, Links};
 
@@ -83,27 +83,55 @@ pub(super) async fn refuse_second_life(
 /// Refuses to start a node with `--join` that has bootstrapped a cluster of its own before. The option would have no effect, and the node would
 /// acknowledge writes that the other cluster never gets.
 ///
-/// Such a node is the only member in its catalog, and has never met a peer. A node that has joined is never alone before it has met one. This
-/// function asks no other node: that may be down, and two clusters that began with the same settings have the same id.
+/// Such a node is the only member in its catalog that has started. If it has never met a peer, that suffices: a node that has joined is never
+/// alone before it has met one. Otherwise it may be the remainder of the cluster in `--join`, so it is refused only if that has another id. The
+/// ids alone would not do: the other node may be down, and two clusters that began with the same settings have the same id.
+///
+/// A node with `--peers` only logs a warning, because the other nodes of its set can join it.
 pub(super) fn refuse_own_cluster(
     config: &Config,
+    links: &Links,
+    identity: Identity,
     files: &SideFiles<RealDisk>,
     catalog: &mvcc::View,
-    node: NodeId,
 ) -> Result<(), StartError> {
-    if config.join_urls.is_empty() || transport::has_met_peer(files) {
+    let mut members = catalog.members().unwrap_or_default();
+    members.retain(|member| member.id == identity.member_id || !member.client_urls.is_empty());
+    if !matches!(&members[..], [only] if only.id == identity.member_id) {
         return Ok(());
     }
-    let members = catalog.members().unwrap_or_default();
-    if !matches!(&members[..], [only] if only.id == node.0) {
+    let directory = config.data_dir.display();
+    if config.set.is_some() && !files.has(INITIAL_MEMBERS)? {
+        tracing::warn!(
+            "{directory} has a cluster of its own, so this node joins none of --peers. They join it if their directories are empty"
+        );
+    }
+    if config.join_urls.is_empty()
+        || transport::has_met_peer(files)
+            && !block_on(names_other_cluster(config, links, identity))?
+    {
         return Ok(());
     }
     Err(StartError::Join(format!(
-        "{} has a cluster of its own, so this node cannot join {}. To join, delete this directory with its data. To keep it, remove --join and \
-         --join-token",
-        config.data_dir.display(),
+        "{directory} has a cluster of its own, so this node cannot join {}. To keep its data, as after a restore, remove --join and \
+         --join-token. To join without it, move the directory away",
         config.join_urls.join(", ")
     )))
+}
+
+/// Whether a node in `--join` runs, and has another cluster id.
+async fn names_other_cluster(
+    config: &Config,
+    links: &Links,
+    identity: Identity,
+) -> Result<bool, StartError> {
+    for url in others(config) {
+        let described = ask_member(links, &url, identity.cluster_id).await?;
+        if described.is_some_and(|described| described.cluster_id != identity.cluster_id) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Requests the cluster id and the member list from the member at this URL, if it is running. A member that has
@@ -159,12 +187,13 @@ pub(super) async fn ask_members(config: &Config, links: &Links) -> Result<Descri
                 .to_owned(),
         ));
     }
+    let listed = others.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let describe = || transport::describe(links, &others);
     let described = retry::within(JOIN_BACKOFF, JOIN_TIMEOUT, describe, |error| {
         if matches!(error, HelloError::Version { .. }) {
             return false;
         }
-        tracing::warn!(%error, "waiting for a response of the cluster");
+        tracing::warn!(%error, "waiting for a response of the cluster at {listed}");
         true
     });
     described.await.map_err(|error| {
@@ -172,9 +201,8 @@ pub(super) async fn ask_members(config: &Config, links: &Links) -> Result<Descri
             return StartError::Join(reason);
         }
         StartError::Join(format!(
-            "none of {} responds ({error}): check that --join or --initial-cluster has peer URLs, not \
-             client URLs, and that a member of the cluster is running",
-            others.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+            "none of {listed} responds ({error}): check that --join or --initial-cluster has peer URLs, not \
+             client URLs, and that a member of the cluster is running"
         ))
     })
 }
