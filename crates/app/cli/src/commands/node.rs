@@ -318,6 +318,10 @@ pub(super) async fn replace(cluster: &Cluster, old: &pb::Node) -> Result<()> {
         .with("join_token", token)
         .with("locality", old.locality.join(","));
     print_outcome(text, object, *style)?;
+    let name = &old.name;
+    eprintln!(
+        "If it has the address of {name}, interrupt this command, and run `quorate node replace {name} --name {name}`"
+    );
     let (began, is_new) =
         (Instant::now(), |node: &pb::Node| before.iter().all(|known| known.id != node.id));
     while !list(client)
@@ -329,6 +333,10 @@ pub(super) async fn replace(cluster: &Cluster, old: &pb::Node) -> Result<()> {
         }
         tokio::time::sleep(POLL).await;
     }
-    eprintln!("A new node has joined. Moving the replicas of {}", old.name);
+    if client.members(true).await?.members.iter().all(|member| member.id != old.id) {
+        eprintln!("A new node has joined, and {name} was removed meanwhile");
+        return Ok(());
+    }
+    eprintln!("A new node has joined. Moving the replicas of {name}");
     decommission(cluster, old, false).await
 }

@@ -31,12 +31,13 @@ use crate::print::print_outcome;
 #[command(after_help = "\
 The command prints the settings for the new node, and waits until that has the data.
 
-If nodes have joined this cluster with a token, the new one gets a token, too. The old one may still
-run. Otherwise, and with any of the options, it must be stopped: the cluster removes it at once, adds
-a learner, and promotes the learner when you have started it.
+If nodes have joined this cluster with a token, the new one gets a token, too, and needs another
+address. The old one may still run. Otherwise, and with any of the options, it must be stopped: the
+cluster removes it at once, adds a learner, and promotes the learner when you have started it.
 
 Examples:
   quorate node replace c
+  quorate node replace c --name c    the new machine has the name and the address of c
   quorate node replace c --name d --peer-urls http://10.0.0.4:2380")]
 pub(crate) struct ReplaceArgs {
     /// Name of the old node, or its id in hexadecimal

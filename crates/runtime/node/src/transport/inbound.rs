@@ -265,8 +265,8 @@ impl PeerListener {
             Err(error) if error.code() == Code::Unavailable => {}
             Err(Error::PeerUrlExist) => {
                 welcome.refusal =
-                    "a member has these peer URLs. If it has lost its data, remove it first with \
-                                   `quorate node decommission`"
+                    "a member has these peer URLs. To take its place, run `quorate node repair` on this machine, or \
+                     `quorate node replace NAME --name NAME` with its name"
                         .to_owned();
             }
             Err(error) => welcome.refusal = error.to_string(),
