@@ -65,8 +65,8 @@ pub(crate) fn build(lab: &Path) -> Result<PathBuf> {
 
 /// Writes the input of mdBook.
 fn copy_sources(contents: &Contents, book: &Path) -> Result<()> {
-    for (from, to) in [("docs/site/book.toml", "book.toml"), ("docs/site/site.css", "site.css")] {
-        write(&book.join(to), read(from)?)?;
+    for name in ["book.toml", "site.css", "site.js"] {
+        write(&book.join(name), read(format!("docs/site/{name}"))?)?;
     }
     write(&book.join("theme/favicon.svg"), read("crates/frontend/server/console/icon.svg")?)?;
     let sources = book.join("src");

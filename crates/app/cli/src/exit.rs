@@ -126,6 +126,7 @@ fn with_advice(error: &client::Error) -> String {
         }
         // This is how HTTP/2 reads the first bytes of TLS.
         client::Error::Unavailable { last: Failure::Lost(text), .. }
+        | client::Error::Unknown(Failure::Lost(text))
             if text.contains("frame with invalid size") =>
         {
             ". The member probably uses TLS: use https:// in --endpoints, and pass --cacert"

@@ -23,7 +23,9 @@ pub(crate) fn write(root: clap::Command, directory: &Path) -> io::Result<u64> {
 }
 
 /// Returns the name and the text of a page. The examples precede the options, of which a command can have a hundred.
-fn page(mut command: clap::Command) -> io::Result<(String, Vec<u8>)> {
+fn page(command: clap::Command) -> io::Result<(String, Vec<u8>)> {
+    // `clap_mangen` omits the text of an option that only `--help` shows, and not `-h`.
+    let mut command = command.mut_args(|option| option.hide_short_help(false));
     let man = Man::new(command.clone()).source(format!("Quorate {}", server::VERSION));
     let mut text = Vec::new();
     man.render_title(&mut text)?;
@@ -31,23 +33,29 @@ fn page(mut command: clap::Command) -> io::Result<(String, Vec<u8>)> {
     text.write_all(b".nh\n.ad l\n")?;
     man.render_name_section(&mut text)?;
     let usage = command.render_usage().to_string();
-    verbatim("SYNOPSIS", usage.trim_start_matches("Usage: ")).to_writer(&mut text)?;
+    section("SYNOPSIS", usage.trim_start_matches("Usage: "), |_| false).to_writer(&mut text)?;
     man.render_description_section(&mut text)?;
     if command.has_subcommands() {
         man.render_subcommands_section(&mut text)?;
     }
     if let Some(notes) = command.get_after_long_help().or(command.get_after_help()) {
-        verbatim("NOTES", &notes.to_string()).to_writer(&mut text)?;
+        let is_prose = |line: &str| !line.starts_with(' ') && !line.contains("  ");
+        section("NOTES", &notes.to_string(), is_prose).to_writer(&mut text)?;
     }
     man.render_options_section(&mut text)?;
     Ok((man.get_filename(), text))
 }
 
-/// A section whose lines are not filled, so that a reader can paste its commands.
-fn verbatim(title: &str, text: &str) -> Roff {
+/// A section in which only prose is filled, so that a reader can paste the commands.
+fn section(title: &str, text: &str, is_prose: fn(&str) -> bool) -> Roff {
     let mut section = Roff::new();
-    section.control("SH", [title]).control("nf", []);
+    section.control("SH", [title]);
+    let mut fills = true;
     for line in text.lines() {
+        if fills != is_prose(line) {
+            fills = !fills;
+            section.control(if fills { "fi" } else { "nf" }, []);
+        }
         section.text([roman(line)]);
     }
     section.control("fi", []);
@@ -65,6 +73,21 @@ mod tests {
         let page = page.unwrap().replace("\\-", "-");
         for part in ["\nquorate backup restore [OPTIONS]", "restore shop --at", "--delete-newer"] {
             assert!(page.contains(part), "{part}: {page}");
+        }
+    }
+
+    #[test]
+    fn each_option_has_its_text() {
+        let mut root = crate::command_line();
+        root.build();
+        let start = root.find_subcommand("start").unwrap();
+        let page = String::from_utf8(super::page(start.clone()).unwrap().1).unwrap();
+        let letters =
+            |text: &str| text.replace("\\*(Aq", "").replace(|one: char| !one.is_alphabetic(), "");
+        let page = letters(&page);
+        for option in start.get_arguments().filter(|option| !option.is_hide_set()) {
+            let help = option.get_long_help().or(option.get_help()).unwrap().to_string();
+            assert!(page.contains(&letters(&help)), "{help}");
         }
     }
 }

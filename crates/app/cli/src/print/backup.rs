@@ -317,6 +317,9 @@ pub(crate) fn restored_text(state: &pb::BackupRestored) -> String {
     let mut text = format!(
         "Keys of {name} restored from {moment}: {written} written, {unchanged} unchanged, {deleted} deleted\n"
     );
+    if written + unchanged + deleted + skipped == 0 {
+        text += "The backup had no such key at that moment: check the prefix and the time\n";
+    }
     if *skipped > 0 {
         let more = if *skipped > skipped_keys.len() as u64 { ", ..." } else { "" };
         text += &format!(
