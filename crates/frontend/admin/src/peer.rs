@@ -68,17 +68,16 @@ pub(crate) async fn ask_for_consent<Q: Message + Clone + 'static>(
     let requests = others.map(|node| (node.id, request.clone()));
     let answers = ask::<_, pb::Done>(&context.api, call, requests).await;
     for node in handle.nodes().iter() {
-        let reason = match answers.get(&node.id) {
-            Some(Err(failure)) if failure.code == Code::FailedPrecondition => {
-                failure.message.to_string()
-            }
+        let failure = match answers.get(&node.id) {
+            Some(Err(failure)) if failure.code == Code::FailedPrecondition => failure,
             Some(Err(failure)) if failure.code == Code::DeadlineExceeded && node.is_up() => {
-                format!("the test has not ended within {} s", call.1.as_secs())
+                &refusal(format!("the test has not ended within {} s", call.1.as_secs()))
             }
             _ => continue,
         };
         let name = node.label();
-        return Err(refusal(format!("{reason} (on node {name}; every node needs {needed})")));
+        let message = format!("{} (on node {name}; every node needs {needed})", failure.message);
+        return Err(Failure { message: message.into(), ..*failure });
     }
     Ok(())
 }
