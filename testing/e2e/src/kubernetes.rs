@@ -180,9 +180,12 @@ impl Watch {
     pub fn received(&self) -> Result<Received> {
         let text = fs::read_to_string(&self.file)?;
         let mut received = Received::default();
-        for line in text.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
-            let event: Value = serde_json::from_str(line)?;
-            // An error is an event, or the whole response.
+        for event in serde_json::Deserializer::from_str(&text).into_iter::<Value>() {
+            let event = match event {
+                Err(error) if error.is_eof() => break,
+                event => event?,
+            };
+            // An error is an event, or the whole response, which then has several lines.
             let object = event.get("object").unwrap_or(&event);
             if object["kind"] == "Status" {
                 received.error = Some(object.clone());
