@@ -34,9 +34,11 @@ function App({ lessons }) {
       if (name) history.replaceState(null, "", `#${name}/`);
     }
   };
-  const follow = () => {
+  const follow = (change) => {
     if (history.state?.text) return open(null, 1, () => ask("lesson", history.state.text));
-    const [name, step] = (location.hash.slice(1) || lessons[0][0]).split("/");
+    // A lesson that appears between a change and its event overwrites the location.
+    const { hash } = change ? new URL(change.newURL) : location;
+    const [name, step] = (hash.slice(1) || lessons[0][0]).split("/");
     const isKnown = lessons.some(([known]) => known === name);
     return open(name, step, () => (isKnown ? recording(name) : Promise.reject(new Error("There is no such lesson. Choose one under “Lessons”."))));
   };
