@@ -27,6 +27,9 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(100);
 /// For how long a call waits for the end of a freeze.
 const HOLD_MAX: Duration = Duration::from_secs(30);
 
+/// The pause before a call is sent again, if the alarm that has refused it may be a delayed one of an aborted freeze.
+const LATE_ALARM_PAUSE: Duration = Duration::from_millis(500);
+
 /// The maximum size of a client's token. A longer header could make the source close the connection, which other clients share.
 const TOKEN_BYTES_MAX: usize = 8 << 10;
 
@@ -109,6 +112,7 @@ impl<O: Observer> Gate<O> {
         token: Option<&[u8]>,
         send: impl AsyncFn(&Rc<dyn Connection>, Credentials) -> Result<T, CallError>,
     ) -> Result<Option<T>, CallError> {
+        let deadline = self.observer.now() + HOLD_MAX;
         loop {
             // 1. Confirm the stage first. A frozen source still answers reads, with stale data if the cutover has already happened (M5).
             let before = self.observer.confirm().await?;
@@ -135,15 +139,21 @@ impl<O: Observer> Gate<O> {
             };
 
             // 3. If this job's alarm has refused the call, wait for the end of the freeze and retry. Any other alarm is an error for the
-            //    client.
+            //    client. The error does not name the alarm, and the request of an aborted freeze can arrive at any time, without a trace in
+            //    the record. So after any freeze, retry until the job has lifted the alarm, or has found that it is not its own.
             match outcome {
                 None => {}
                 Some(Err(error)) if error.is(&Error::Corrupt) => {
                     let after = self.observer.confirm().await?;
-                    if !before.may_be_frozen && after.frozen_in == before.frozen_in {
+                    let may_be_late = after.frozen_in.is_some() && !after.is_superseded;
+                    // broken PassesOnLateAlarm: let may_be_late = false;
+                    if before.may_be_frozen || after.frozen_in != before.frozen_in {
+                        self.hold(|now| !after.may_be_frozen || has_thawed(after, now)).await?;
+                    } else if may_be_late && self.observer.now() < deadline {
+                        self.observer.sleep(LATE_ALARM_PAUSE).await;
+                    } else {
                         return Err(error);
                     }
-                    self.hold(|now| !after.may_be_frozen || has_thawed(after, now)).await?;
                 }
                 Some(Ok(_)) if kind == CallKind::Administration && self.may_miss_change().await => {
                     return Err(Error::Timeout.into());

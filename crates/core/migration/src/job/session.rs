@@ -16,7 +16,7 @@ use super::{
 use crate::Identity;
 use crate::record::{Action, Change, Follow, Stage};
 use crate::source::{CallError, receive};
-use crate::time::until;
+use crate::time::{race, until};
 
 /// How often a session reports its progress. Each report is a write to the catalog, which every node replicates.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -33,6 +33,9 @@ const ETCD_ADVANCE_MAX: u64 = 500_000_000;
 
 /// How often a forced promotion checks whether the clock permits its fork.
 const CLOCK_POLL: Duration = Duration::from_millis(200);
+
+/// How often a session looks for a delayed alarm of an aborted freeze. The gates hold writes until it is lifted.
+const LATE_ALARM_POLL: Duration = Duration::from_millis(500);
 
 /// Checks that normal writes can have taken the source from the revision `known` to `revision`. Otherwise the source was restored or
 /// rebuilt.
@@ -103,18 +106,38 @@ impl<'a, H: Host> Session<'a, H> {
         }
         match replica {
             Some(replica) if !self.findings.needs_snapshot.get() && !self.record.is_restored => {
-                Box::pin(Follower::run(self, &member, &replica)).await?;
+                let follow = Box::pin(Follower::run(self, &member, &replica));
+                race(follow, self.lift_late_alarms(&member)).await?;
                 drop(replica);
                 self.serve(false).await
             }
             old => {
                 drop(old);
-                let snapshot = self.download(&member).await?;
-                self.report(Action::Describe, "loading the snapshot").await?;
-                snapshot.load(self.epoch).await?;
-                self.findings.needs_snapshot.set(false);
-                Ok(())
+                race(self.replace_copy(&member), self.lift_late_alarms(&member)).await
             }
+        }
+    }
+
+    async fn replace_copy(&self, member: &Member<'_, H>) -> Result<(), Stop> {
+        let snapshot = self.download(member).await?;
+        self.report(Action::Describe, "loading the snapshot").await?;
+        snapshot.load(self.epoch).await?;
+        self.findings.needs_snapshot.set(false);
+        Ok(())
+    }
+
+    /// Lifts the alarm of an aborted freeze whose request arrives only now, and never returns. It runs beside the work of the session,
+    /// because a comparison or a snapshot can take minutes, and the source accepts no write under the alarm.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    async fn lift_late_alarms(&self, member: &Member<'_, H>) -> Result<(), Stop> {
+        let has_frozen = self.record.position.frozen_in.is_some();
+        // broken LeavesLateAlarmWhileBusy: let has_frozen = false;
+        if !has_frozen {
+            return std::future::pending().await;
+        }
+        loop {
+            self.host.sleep(LATE_ALARM_POLL).await;
+            let _next_round_tries_again = self.lift_aborted(member).await;
         }
     }
 

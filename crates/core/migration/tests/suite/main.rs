@@ -29,7 +29,10 @@ fn every_variant_is_caught() {
             Ok(())
         });
     }
-    let scenarios: [(_, fn()); 6] = [
+    let late_alarm = simulation::a_late_alarm_only_delays_a_write_but_a_foreign_one_refuses_it;
+    let scenarios: [(_, fn()); 8] = [
+        ("LeavesLateAlarmWhileBusy", late_alarm),
+        ("PassesOnLateAlarm", late_alarm),
         ("FollowsOtherTimeline", simulation::a_source_on_another_timeline_halts_the_job),
         (
             "LiftsInheritedFreeze",

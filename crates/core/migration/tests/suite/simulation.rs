@@ -11,7 +11,7 @@ use keyspace::Request;
 use keyspace::replay::Accounts;
 use migration::job::Host as _;
 use migration::source::{self, CallError, Connection, Head};
-use migration::{Action, CallKind, Clock as _, Gate, Stage};
+use migration::{Action, CallKind, Change, Clock as _, Gate, Stage};
 use prost::Message;
 use proto::etcdserverpb::{self as pb, request_op::Request as Op};
 use proto::method::{auth, kv, lease};
@@ -69,8 +69,10 @@ impl Client {
             let head = Head::new(path, credentials);
             connection.call(head, request.clone()).next().await?.ok_or_else(source::ended)
         };
-        let passed = gate.pass(kind, None, send).await?;
-        passed.map_or_else(|| serve(&mut world.copy(), path, request), Ok)
+        let passed = gate.pass(kind, None, send).await;
+        let is_alarm = passed.as_ref().is_err_and(|error| error.is(&keyspace::Error::Corrupt));
+        assert!(!is_alarm, "a client of a node never sees the alarm of the job");
+        passed?.map_or_else(|| serve(&mut world.copy(), path, request), Ok)
     }
 
     /// Returns false if a call has failed that only a fault can fail.
@@ -340,6 +342,45 @@ fn a_source_that_stops_within_a_large_revision_loses_its_turn() {
         world.source().execute(Request::Put(put("key", 0))).unwrap();
         let is_equal = || world.copy().content() == world.source().content();
         expect(&world, "the next session catches up", is_equal).await;
+    });
+}
+
+/// The session waits for the rest of a revision, which stands for a long comparison.
+#[test]
+pub(crate) fn a_late_alarm_only_delays_a_write_but_a_foreign_one_refuses_it() {
+    let world = World::create(0);
+    let raise = |member_id| {
+        let action = pb::alarm_request::AlarmAction::Activate.into();
+        let request = pb::AlarmRequest { action, member_id, alarm: pb::AlarmType::Corrupt.into() };
+        world.source().execute(Request::Alarm(request)).unwrap();
+    };
+    world.executor.run(async {
+        let node = start_node(&world, 1);
+        expect(&world, "the copy catches up", || world.stage() == Stage::Following).await;
+        let mut record = world.record.borrow().clone();
+        let epoch = record.epoch;
+        for action in [Action::Promote, Action::Freeze, Action::Withdraw] {
+            record.apply(&Change { epoch, ..action.into() }).unwrap();
+        }
+        world.record.replace(record.clone());
+        world.stalls_in_revision.set(true);
+        expect(&world, "the next session stalls", || !world.stalls_in_revision.get()).await;
+        let gate = Gate::new(node, Arc::new(Network), record.clone(), 0);
+        let client = Client { gate: Some(gate), acknowledged: Rc::default() };
+        assert!(client.call(CallKind::Write, kv::PUT, put("first", 0)).await);
+        world.executor.sleep(ms(1100)).await;
+        assert!(!world.record.borrow().position.may_be_frozen);
+
+        raise(record.alarm_of(epoch));
+        let began = world.executor.now();
+        assert!(client.call(CallKind::Write, kv::PUT, put("second", 0)).await);
+        assert!(world.executor.now() < began + ms(1500), "the job lifts the alarm soon");
+
+        raise(record.alarm_base.wrapping_sub(1));
+        let refuse = async |_: &_, _| Err::<(), _>(keyspace::Error::Corrupt.into());
+        let refused = client.gate.unwrap().pass(CallKind::Write, None, refuse).await;
+        assert_eq!(refused, Err(keyspace::Error::Corrupt.into()));
+        assert!(world.source().is_frozen(), "M3: a foreign alarm stays");
     });
 }
 
