@@ -85,7 +85,7 @@ pub(crate) fn task(words: &[String]) -> Result<()> {
 
 /// The command that builds what `cargo install` installs.
 pub(crate) fn release_build() -> Task {
-    // `cargo xtask release` also puts the commit into the version, so both use the same compiled crates.
+    // The test of the README also puts the commit into the version, so both use the same compiled crates.
     cargo(&["build", "--release", "--locked", "--package=quorate"]).env("QUORATE_COMMIT", commit())
 }
 

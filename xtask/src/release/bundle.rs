@@ -12,6 +12,10 @@ use crate::run::{Task, cargo, compiler_for, program, read, recreate_dir, target_
 pub(crate) const STORE: &str = "quorate";
 pub(crate) const LAB: &str = "quorate-lab";
 
+/// By default, the crate `getrandom` looks for glibc's function with `dlsym`, which finds nothing in a static binary. It then opens
+/// `/dev/urandom` at its first use, so a new password or a retry of a backup would need that device and a free descriptor.
+const RANDOM_FROM_KERNEL: &str = r#"--cfg getrandom_backend="linux_getrandom""#;
+
 /// An architecture, and the tools with which a machine with x86-64 builds and runs its binaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Architecture {
@@ -67,7 +71,8 @@ impl Bundle {
     pub(crate) fn compilation(name: &str, architecture: Architecture, compiler: &str) -> Task {
         let mut build =
             cargo(&["rustc", "--locked", "--release", "--package", name, "--bin", name])
-                .env("QUORATE_COMMIT", crate::e2e::commit());
+                .env("QUORATE_COMMIT", crate::e2e::commit())
+                .env("RUSTFLAGS", RANDOM_FROM_KERNEL);
         if architecture.cross.is_some() {
             let target = architecture.target.to_uppercase().replace('-', "_");
             build = build
@@ -76,7 +81,7 @@ impl Bundle {
                 .env("CARGO_TARGET_DIR", architecture.build_directory())
                 .env(&format!("CARGO_TARGET_{target}_LINKER"), architecture.tool("gcc"));
         }
-        // Only the last step needs the flag, so this reuses the crates of `cargo install`.
+        // Only the last step gets this flag, because procedural macros cannot be static.
         let build = build.arg("--").arg("-Ctarget-feature=+crt-static");
         match architecture.cross {
             // The cross compiler has its own C library, which gets no security updates. This is the one of Debian's other architecture.
