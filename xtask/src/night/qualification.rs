@@ -92,12 +92,15 @@ const JOBS: [Job; 18] = [
 ];
 
 /// The end-to-end tests, by feature. The measurements have their own pages.
+///
+/// The tests that need the machine alone run last. They form a job of their own, or an interrupted run would record hardly any feature.
 fn test_jobs(suite: &Suite) -> BTreeMap<String, Vec<&Test>> {
     let mut jobs = BTreeMap::<String, Vec<&Test>>::new();
     for test in suite.select(|test| test.is_end_to_end() && test.tier < Tier::Release) {
         let module = test.module();
         let feature = match test.package() {
             "measure" => continue,
+            _ if test.is_alone => "alone on the machine",
             "e2e" => module.split("::").nth(1).unwrap_or_default(),
             _ => "lab",
         };
