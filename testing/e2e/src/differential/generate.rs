@@ -224,8 +224,11 @@ fn compact(rng: &mut Rng) -> pb::CompactionRequest {
     pb::CompactionRequest { revision, physical: rng.one_in(2) }
 }
 
+/// Each lease outlasts its episode, also on a slow machine, because two servers never expire a lease at the same moment. A revocation
+/// does not end it in time: an alarm can refuse those for thousands of steps.
 fn grant(rng: &mut Rng) -> pb::LeaseGrantRequest {
-    let ttl = rng.choose(&[100, 500, 1_000, 100_000, 9_000_000_000, 9_000_000_001, i64::MAX]);
+    let ttl =
+        rng.choose(&[20_000, 30_000, 50_000, 100_000, 9_000_000_000, 9_000_000_001, i64::MAX]);
     pb::LeaseGrantRequest { ttl, id: rng.choose(LEASES) }
 }
 
