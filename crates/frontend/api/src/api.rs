@@ -243,6 +243,22 @@ impl Api {
         self.keyspaces.catalog().pools.run(self.tenant_id_of(account), work).await
     }
 
+    /// Like [`Api::run_large`], for work that encodes a response of about `bytes`. The work begins when there is memory for it, and this
+    /// memory stays reserved until the work ends, also if the connection is closed before. The connection must hold no other reservation.
+    ///
+    /// # Errors
+    /// If there is no memory in time, or if the thread fails.
+    pub async fn encode_large<T: Send + 'static>(
+        &self,
+        account: &Arc<Account>,
+        bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let meter = Meter::expecting(account, bytes, self.config.memory_wait_max).await?;
+        let (encoded, _meter) = self.run_large(account, move || (work(), meter)).await?;
+        Ok(encoded)
+    }
+
     /// Waits until there is memory for a large response. The returned buffer holds the reservation until it is dropped.
     ///
     /// # Errors

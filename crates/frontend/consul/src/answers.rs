@@ -27,7 +27,7 @@ use crate::datacenter::Datacenter;
 use crate::subscriptions::Subscription;
 
 /// An answer that processes up to `SMALL_WORK_BYTES` is encoded at once. Up to `LARGE_WORK_BYTES`, it takes turns with the other answers of
-/// its keyspace. Larger ones are encoded on another thread.
+/// its keyspace. Larger ones wait for their memory, and are encoded on another thread.
 const SMALL_WORK_BYTES: usize = 8 << 10;
 const LARGE_WORK_BYTES: usize = 2 << 20;
 
@@ -338,7 +338,7 @@ pub(crate) async fn encode(
         caller
             .consul
             .api
-            .run_large(&client.account, work)
+            .encode_large(&client.account, capacity, work)
             .await
             .map_err(|failure| error_of(&failure))?
     }
