@@ -5,7 +5,8 @@
 //! | core, one for each shard | passes events to its shard and executes its output |
 //! | log | appends and syncs, with one `fdatasync` for all waiting writes; then sends the frames that waited |
 //! | log reader | reads entries for slow followers |
-//! | memtable-flush | writes to the state engine, and frees memory |
+//! | memtable-flush | writes to the state engine |
+//! | free, several | frees memtables after their flush, and the files that only they have used |
 //! | peers | a tokio runtime with the connections to and from peers; core and log write short frames themselves |
 //! | scan, evaluate and apply, several each | long-running reads, evaluations and applications |
 //! | snapshot, one for each snapshot | sends the state to a peer, or receives it |

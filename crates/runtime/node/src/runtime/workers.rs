@@ -1,7 +1,7 @@
 //! The threads that run the tasks of the core.
 //!
-//! Reads, evaluations, entries and the state engine have separate threads. A range may have thousands of waiting reads,
-//! so the threads serve the ranges in turn. One range never occupies all threads of a kind.
+//! Reads, evaluations, entries, the state engine and the freeing of memory have separate threads. A range may have thousands
+//! of waiting reads, so the threads serve the ranges in turn. One range never occupies all threads of a kind.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -25,6 +25,9 @@ use crate::metrics::{Metrics, timed};
 /// The number of threads for each kind of a range's tasks: one for each processor core, within these bounds.
 const THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 
+/// Tasks without a range leave one of these threads idle. So two run at a time, and a memtable need not wait for the deletion of a file.
+const FREE_THREADS: usize = 3;
+
 /// The queues of the threads. The threads end when this value is dropped.
 pub(super) struct Workers {
     scan: Queue,
@@ -32,6 +35,7 @@ pub(super) struct Workers {
     apply: Queue,
     urgent: Queue,
     engine: Queue,
+    free: Queue,
     inbox: Inbox,
     pacer: Arc<SleepingPacer>,
     watchdog: Arc<Watchdog>,
@@ -55,6 +59,9 @@ impl Workers {
             urgent: queue("urgent", count, None)?,
             // The budget limits this thread. With a low priority, the memtables would grow while the processors are busy.
             engine: queue("memtable-flush", 1, None)?,
+            // The core admits new writes as soon as a flush has ended. So its memtables must not wait for the thread of the engine, which
+            // may already run a task of another shard, for minutes.
+            free: queue("free", FREE_THREADS, None)?,
             inbox: inbox.clone(),
             pacer: Arc::clone(&shared.pacer),
             watchdog: Arc::clone(&shared.watchdog),
@@ -74,8 +81,8 @@ impl Workers {
             | TaskKind::Move
             | TaskKind::SplitOrMerge
             | TaskKind::LsmCompaction
-            | TaskKind::Reload
-            | TaskKind::Free => &self.engine,
+            | TaskKind::Reload => &self.engine,
+            TaskKind::Free => &self.free,
         };
         queue.turns.lock().unwrap_or_else(PoisonError::into_inner).push(task.range, (shard, task));
         // If the channel is full, every thread will look for tasks anyway.
