@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
+use e2e::consul::Site;
 use e2e::rpc::{Client, block_on};
 use e2e::server::http_get;
 use e2e::shell::{output, run};
@@ -20,6 +21,7 @@ use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::method::{kv, watch};
+use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
@@ -198,6 +200,42 @@ fn a_hundred_clients_never_read_a_response_of_80_mb() {
             Ok(open)
         });
         ensure!(closed.await? > 0, "the attackers have not reached the limit");
+        Ok(())
+    });
+}
+
+/// Each filter is different, so the readers share no answer, and each answer has 19 MB.
+#[test]
+#[ignore = "ci, alone: needs the server's binary"]
+fn six_hundred_clients_never_read_their_own_list_of_instances() {
+    let site = Site::start(1, &[&format!("--client-memory-bytes={}", BUDGET_MIB << 20)]).unwrap();
+    let tags = vec!["t".repeat(500); 100];
+    let checks = vec![json!({"TTL": "1h"}); 32];
+    for id in 0..12 {
+        let instance = json!({"Name": "web", "ID": id.to_string(), "Tags": tags, "Checks": checks});
+        site.client(0).write("agent/service/register", instance).unwrap();
+    }
+    check(async {
+        let address = site.listeners[0].http;
+        withstand(&site.cluster, BUDGET_MIB, async move {
+            let mut open = JoinSet::new();
+            for number in 0..600 {
+                let mut stream = TcpStream::connect(address).await?;
+                let path = format!("/v1/health/service/web?stale&filter=Node.Node+!=+n{number}");
+                stream
+                    .write_all(format!("GET {path} HTTP/1.1\r\nhost: a\r\n\r\n").as_bytes())
+                    .await?;
+                open.spawn(async move {
+                    let _open = stream;
+                    std::future::pending().await
+                });
+            }
+            Ok(open)
+        })
+        .await?;
+        let port = site.cluster.servers[0].settings.client_port;
+        let encoded = metric(port, "quorate_discovery_encoded_answers_total")?;
+        ensure!(encoded > 1, "the attackers have caused no work");
         Ok(())
     });
 }
