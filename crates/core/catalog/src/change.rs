@@ -281,7 +281,7 @@ fn change_records(editor: &mut Editor<'_, '_>, change: Change) -> Result<Option<
         Change::Node(change) if change.changes_votes() && !editor.may_change_votes() => {
             return Ok(None);
         }
-        Change::Node(change) if change.needs_survey() && editor.facts.survey.revision == 0 => {
+        Change::Node(change) if change.waits_for_survey(editor.facts.survey.revision) => {
             return Ok(None);
         }
         Change::Node(change) => nodes::change(editor, &change)?,

@@ -173,6 +173,10 @@ pub struct NodeChange {
     /// Whether [`NodeAction::Drain`] and [`NodeAction::Decommission`] accept harm to keyspaces.
     #[prost(bool, tag = "6")]
     pub force: bool,
+    /// The revision of the catalog that the caller has seen. A change that depends on the survey waits until that has reached it, or its
+    /// checks could miss a keyspace that the caller has just created.
+    #[prost(int64, tag = "7")]
+    pub seen_revision: i64,
 }
 
 /// The kinds of changes.
@@ -208,9 +212,11 @@ impl NodeChange {
         Self { action: action.into(), id, ..Self::default() }
     }
 
-    pub(crate) fn needs_survey(&self) -> bool {
-        matches!(self.action(), NodeAction::Decommission | NodeAction::Admit)
-            || (self.action() == NodeAction::Drain && !self.force)
+    /// Whether the change needs a survey that is newer than the one of this revision. 0 means that there is none.
+    pub(crate) fn waits_for_survey(&self, revision: i64) -> bool {
+        let needs_survey = matches!(self.action(), NodeAction::Decommission | NodeAction::Admit)
+            || (self.action() == NodeAction::Drain && !self.force);
+        needs_survey && revision < self.seen_revision.max(1)
     }
 
     pub(crate) fn changes_votes(&self) -> bool {

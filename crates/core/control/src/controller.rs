@@ -90,6 +90,11 @@ impl Controller {
         &self.survey
     }
 
+    /// Plans again if the survey is older than this revision of the catalog.
+    pub(crate) fn refresh_survey(&mut self, revision: i64) {
+        self.is_outdated |= !self.is_planning && self.survey.revision < revision;
+    }
+
     /// Returns the nodes with the health on which the controller may act. A new controller treats no node as worse than silent, because
     /// this node may have been cut off for long, and the messages of the others have yet to arrive.
     pub(crate) fn trusted_nodes(

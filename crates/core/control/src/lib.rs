@@ -494,6 +494,11 @@ impl Control {
     pub fn survey(&self) -> &catalog::Survey {
         self.controller.survey()
     }
+
+    /// A change waits, perhaps for a newer survey. None would follow by itself after a commit that concerns neither ranges nor nodes.
+    pub fn refresh_survey(&mut self) {
+        self.controller.refresh_survey(self.known.catalog.view().revision().0);
+    }
 }
 
 /// Disks.

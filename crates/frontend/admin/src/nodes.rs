@@ -7,7 +7,7 @@ use std::time::Duration;
 use api::pool::run_blocking;
 use api::{Call, Context, Failure, audit};
 use catalog::{Catalog as _, KeyspacePhase, NodeAction, NodeChange, Placed, SettingsChange};
-use keyspace::{Code, Command, Error};
+use keyspace::{Caller, Code, Command, Error};
 use mvcc::View;
 use node::{Handle, RangeId};
 use placement::{Disk, Duty, Health, Node, ReplicaState};
@@ -211,7 +211,17 @@ pub(crate) async fn drain(
 ) -> Result<pb::Done, Failure> {
     let arguments = json!({ "member": audit::member(id), "resume": resume, "force": force });
     let (handle, caller) = administer(&context, Some(arguments)).await?;
-    handle.execute_as(Command::new(caller, drain_change(request).into())).await?;
+    change_node(&handle, caller, drain_change(request)).await
+}
+
+/// Executes a change whose checks must cover all that was acknowledged before. [`administer`] has brought the view up to date.
+async fn change_node(
+    handle: &Handle,
+    caller: Caller,
+    change: NodeChange,
+) -> Result<pb::Done, Failure> {
+    let change = NodeChange { seen_revision: handle.view().revision().0, ..change };
+    handle.execute_as(Command::new(caller, change.into())).await?;
     Ok(pb::Done {})
 }
 
@@ -222,8 +232,7 @@ pub(crate) async fn decommission(
     let arguments = json!({ "member": audit::member(id), "force": force });
     let (handle, caller) = administer(&context, Some(arguments)).await?;
     let change = NodeChange { force, ..NodeChange::new(NodeAction::Decommission, id) };
-    handle.execute_as(Command::new(caller, change.into())).await?;
-    Ok(pb::Done {})
+    change_node(&handle, caller, change).await
 }
 
 pub(crate) async fn placement(

@@ -54,6 +54,23 @@ fn the_second_of_two_decommissions_needs_force_although_the_survey_is_the_same()
 }
 
 #[test]
+fn a_drain_waits_for_a_survey_with_the_keyspace_that_its_caller_has_created() {
+    let nodes = [LEADER, 8, 9];
+    let mut leader = cluster(&nodes, Limits::default());
+    survey(&mut leader, &nodes);
+    leader.change(KeyspaceAction::Create, "new").unwrap();
+    let seen_revision = leader.view().revision().0;
+    let change = |action| NodeChange { seen_revision, ..NodeChange::new(action, 9) };
+    for action in [NodeAction::Drain, NodeAction::Decommission] {
+        assert!(leader.attempt(change(action)).unwrap().is_none());
+    }
+    // The survey need not catch up with later changes, or a busy catalog would delay the drain for ever.
+    survey(&mut leader, &nodes);
+    leader.change(KeyspaceAction::Create, "later").unwrap();
+    assert!(leader.attempt(change(NodeAction::Drain)).unwrap().is_some());
+}
+
+#[test]
 fn the_relay_of_a_broken_link_is_needed_and_so_is_the_last_replica() {
     let mut dependents = catalog::Dependents::default();
     let placed = with_keyspaces(&[LEADER, 8, 9]).view().all_placed().unwrap();

@@ -71,6 +71,9 @@ impl<E: Engine> Turn<'_, E> {
         if waits && origin != Origin::None {
             self.request_waits(origin, command, deadline);
             self.group.routes.change_at.get_or_insert(now + RETRY_AFTER);
+            if let Some(first) = self.shared.node.first_mut() {
+                first.control.refresh_survey();
+            }
         }
     }
 

@@ -151,7 +151,8 @@ fn replicas_follow_the_rules_and_leave_a_dead_node() {
         add_node_at(&mut cluster, "gate", 5, &["--locality=region=eu"])?;
         let port = ports::free()?;
         let watched = cluster.servers[4].settings.keyspace_endpoint(port);
-        run(&cluster.endpoints(), "node drain gate")?;
+        // A token changes the catalog without causing a survey, for which the drain must not wait in vain.
+        run(&cluster.endpoints(), "node token; node drain gate")?;
         let main = cluster.endpoints();
         let reaches = |what: &str, condition: &dyn Fn(&str, &str) -> bool| {
             let found = || places(&main, "a").filter(|(leader, voters)| condition(leader, voters));
