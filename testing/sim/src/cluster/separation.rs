@@ -26,7 +26,9 @@ impl Cluster {
             return Ok(());
         }
         let Some(catalog) = self.leader().and_then(|id| self.catalog(id)) else { return Ok(()) };
-        let nodes = Vec::from_iter(catalog.nodes()?.iter().map(|node| NodeId(node.id)));
+        let mut nodes = Vec::from_iter(catalog.nodes()?.iter().map(|node| NodeId(node.id)));
+        // A member has no machine if the response to its addition was lost.
+        nodes.retain(|id| self.hosts.contains_key(id));
         let before = self.timelines(&catalog.placed()?, &nodes)?;
         self.trace.story(self.now, format_args!("all disks are COPIED"));
         self.tally.count("cluster copied");
