@@ -29,6 +29,8 @@ impl Cluster {
     pub(super) fn end_with_disaster(&mut self) -> Result<(), Finding> {
         let Some(catalog) = self.leader().and_then(|id| self.catalog(id)) else { return Ok(()) };
         let mut lost: Vec<NodeId> = catalog.nodes()?.iter().map(|node| NodeId(node.id)).collect();
+        // A member has no machine if the response to its addition was lost.
+        lost.retain(|id| self.hosts.contains_key(id));
         if self.plan.profile.ranges == 0 || lost.len() < 3 || self.net.draw(DISASTER_ONE_IN) != 0 {
             return Ok(());
         }

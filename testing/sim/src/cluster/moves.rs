@@ -177,6 +177,7 @@ impl Cluster {
             0 => change(KeyspaceAction::SetLeader).into(),
             1 if !self.removes_nodes() => NodeChange {
                 force: self.net.draw(4) > 0,
+                seen_revision: self.catalog(NodeId(node)).map_or(0, |of| of.records().revision().0),
                 ..NodeChange::new(NodeAction::Drain, node)
             }
             .into(),
