@@ -22,6 +22,8 @@ pub(super) struct Delivery {
     fetched: Vec<Entry>,
     /// Whether the next batch may exceed the limit.
     reads_ahead: bool,
+    /// The entries that [`Raft::remove_by_force`] has committed: those after the first index, up to the second.
+    forced: Option<(LogIndex, LogIndex)>,
 }
 
 impl Delivery {
@@ -54,13 +56,30 @@ impl Raft {
         (self.delivery.reads_ahead, self.is_changed) = (true, true);
     }
 
+    /// Commits the whole log without a quorum.
+    pub(super) fn commit_by_force(&mut self) {
+        self.delivery.forced = Some((self.deliverable(), self.log.last_index()));
+        self.log.commit_to(self.log.last_index());
+    }
+
+    /// The last entry that no crash can take back.
+    ///
+    /// A quorum has stored a committed entry, unless it was committed by force. Then only this replica's write makes it final: after a
+    /// crash before that, the next attempt puts other entries at the same positions.
+    fn deliverable(&self) -> LogIndex {
+        match self.delivery.forced {
+            Some((before, last)) if self.log.durable() < last => before,
+            _ => self.log.committed(),
+        }
+    }
+
     /// Delivers the next committed entries, if the application can take more.
     pub(super) fn deliver(&mut self) {
         let applying_bytes =
             if self.delivery.reads_ahead { 0 } else { self.delivery.applying_bytes };
         let applying_max = self.config.applying_bytes_max;
         let is_full = applying_bytes >= applying_max && !self.delivery.applying.is_empty();
-        if is_full || self.log.delivered() == self.log.committed() {
+        if is_full || self.log.delivered() == self.deliverable() {
             return;
         }
         let free_bytes = applying_max.saturating_sub(applying_bytes);
@@ -87,7 +106,7 @@ impl Raft {
     /// first.
     fn next_committed(&mut self, bytes_max: usize) -> Option<Vec<Entry>> {
         let first = self.log.delivered().next();
-        let entries = match self.log.recent(first, self.log.committed(), bytes_max) {
+        let entries = match self.log.recent(first, self.deliverable(), bytes_max) {
             Some(entries) => entries,
             None if !self.delivery.fetched.is_empty() => std::mem::take(&mut self.delivery.fetched),
             None => {
@@ -110,11 +129,12 @@ impl Raft {
         let id = self.next_fetch;
         self.next_fetch = FetchId(id.0 + 1);
         self.delivery.fetch = Some(id);
+        let last = self.deliverable().min(self.log.last_before_recent());
         self.out.fetch.push(FetchRequest {
             id,
             peer: None,
             first: self.log.delivered().next(),
-            last: self.log.committed().min(self.log.last_before_recent()),
+            last,
             bytes_max: self.config.committed_bytes_max,
         });
     }

@@ -73,7 +73,8 @@ impl Raft {
     /// Removes the `lost` replicas without a quorum, and makes this replica a voter. For disasters only.
     ///
     /// This replica commits its whole log in the next term, followed by entries that change the membership. One of them has
-    /// the `context`. Afterwards the remaining voters elect a leader as usual.
+    /// the `context`. It delivers these entries when they are durable, because a crash before that undoes the removal.
+    /// Afterwards the remaining voters elect a leader as usual.
     ///
     /// This breaks the guarantees of Raft: entries that only the lost replicas had are lost, even if they were committed.
     /// The lost replicas must never run again. Call this method on one replica only, whose log is at least as up to date
@@ -94,7 +95,7 @@ impl Raft {
             let (index, payload) = (self.log.last_index().next(), Payload::membership(change));
             self.append([Entry { index, term: self.term, payload }]);
         }
-        self.log.commit_to(self.log.last_index());
+        self.commit_by_force();
     }
 
     /// Becomes a follower `count` terms later. Before [`Raft::remove_by_force`], this keeps new entries from getting the terms

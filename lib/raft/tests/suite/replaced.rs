@@ -121,3 +121,24 @@ fn a_minority_continues_after_a_removal_by_force() {
     assert_eq!(cluster.raft(5).membership().voters, [id(4), id(5)].into());
     assert!(cluster.terms(5).starts_with(&before));
 }
+
+/// A crash before the write would undo the removal, and the application must not have shown its effects.
+#[test]
+fn a_removal_by_force_is_delivered_when_it_is_durable() {
+    let mut cluster = Cluster::of(3);
+    cluster.elect(1);
+    cluster.settle();
+    let (now, before) = (cluster.now, cluster.member(3).applied.len());
+    // An operator repeats the command while the disk is slow.
+    for _ in 0..2 {
+        cluster.raft_mut(3).remove_by_force(now, &[id(1), id(2)], bytes::Bytes::new());
+        cluster.step(3, Input::Timeout);
+        assert_eq!(cluster.member(3).applied.len(), before);
+        assert_eq!(cluster.raft(3).membership().voters.len(), 3);
+    }
+    cluster.step(3, Input::Campaign);
+    cluster.sync(3);
+    assert_eq!(cluster.raft(3).membership().voters, [id(3)].into());
+    assert!(cluster.raft(3).is_leader());
+    assert_eq!(cluster.member(3).applied, cluster.member(3).stored);
+}
