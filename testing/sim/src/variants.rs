@@ -265,6 +265,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "FollowedSequencerHibernates", mistake: None, prepare: with_splits },
     Variant { name: "KeepsViewOfIdleSequencer", mistake: None, prepare: with_splits },
     Variant { name: "LeadsBesideStalledSequencer", mistake: None, prepare: with_splits },
+    Variant { name: "LeadsWithoutFirstShard", mistake: None, prepare: with_splits },
     Variant { name: "LendsPartitionInUse", mistake: None, prepare: with_splits_and_merges },
     Variant { name: "AnswersFenceOnce", mistake: None, prepare: with_moves },
     Variant { name: "CopyKeepsBackups", mistake: None, prepare: with_backups },

@@ -645,6 +645,7 @@ impl<E: Engine> Shard<E> {
             Timer::MeasureDisks => self.shared.output.measure = true,
             Timer::WatchShards => self.watch_shards(now)?,
             Timer::WatchNodes => self.watch_nodes(now),
+            Timer::WatchFirstShard => self.watch_first_shard(now)?,
             Timer::ReportPartners => {
                 let partners = self.shared.store.partners(now).clone();
                 self.notify(now, shards::Notice::Partners(partners));

@@ -19,6 +19,8 @@ pub(super) enum Timer {
     WatchShards,
     /// Judges the health of all nodes.
     WatchNodes,
+    /// Gives up the leaderships of a shard whose first shard is stalled.
+    WatchFirstShard,
     /// Tells control whose support the ranges need.
     ReportPartners,
     /// On the leader of the catalog: removes empty nodes, advances jobs, compacts, and chooses the voters.
@@ -63,10 +65,11 @@ enum Rhythm {
     WithGrowth,
 }
 
-const TABLE: [(Timer, Scope, Rhythm); 16] = [
+const TABLE: [(Timer, Scope, Rhythm); 17] = [
     (Timer::MeasureDisks, Scope::FirstShard, Rhythm::WithGrowth),
     (Timer::WatchShards, Scope::FirstShard, Rhythm::Heartbeat),
     (Timer::WatchNodes, Scope::FirstShard, Rhythm::WithGrowth),
+    (Timer::WatchFirstShard, Scope::EachShard, Rhythm::Every(REGULAR)),
     (Timer::ReportPartners, Scope::EachShard, Rhythm::Every(REGULAR)),
     (Timer::ReconcileCatalog, Scope::FirstShard, Rhythm::Every(REGULAR)),
     (Timer::ReconcileJobs, Scope::FirstShard, Rhythm::Every(REGULAR)),
@@ -157,8 +160,8 @@ mod tests {
         let due = |timers: &mut Timers, now| Vec::from_iter(std::iter::from_fn(|| timers.pop(now)));
         let mut timers = Timers::new(REGULAR);
         timers.start_duties(Duration::ZERO, false);
-        assert_eq!(due(&mut timers, Duration::ZERO).len(), 10);
-        assert_eq!(due(&mut timers, REGULAR).len(), 9);
+        assert_eq!(due(&mut timers, Duration::ZERO).len(), 11);
+        assert_eq!(due(&mut timers, REGULAR).len(), 10);
         timers.observe_memtables(REGULAR, GROWTH_BYTES);
         assert_eq!(timers.next_deadline(), Some(2 * REGULAR));
         timers.observe_memtables(REGULAR, GROWTH_BYTES + 1);

@@ -51,7 +51,7 @@ use self::role::ShardRole;
 use self::slots::{Slot, SlotRequest};
 use super::cluster::lifecycle::CatalogChanges;
 use super::peers::contacts::Heard;
-use super::{Fatal, Shard, ShardId};
+use super::{Fatal, Origin, Shard, ShardId};
 use crate::boot::Recovered;
 use crate::wire::pb;
 
@@ -321,6 +321,47 @@ impl<E: Engine> Shard<E> {
             }
             ShardRole::Other { .. } => {}
         }
+    }
+
+    /// Gives up the leaderships of this shard if the first one has been stalled for long.
+    ///
+    /// The followers replace most leaders much earlier, when the heartbeats of the node stop. But a replica can still win an election
+    /// after that, or receive a transfer. It would then serve writes with an old catalog: no replica of its range could move, and
+    /// neither could those of its data ranges, which wait for their sequencer. That is less urgent than an outage, so the shard is patient.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn watch_first_shard(&mut self, now: Duration) -> Result<(), Fatal> {
+        // broken LeadsWithoutFirstShard: return Ok(());
+        let ShardRole::Other { uplink, .. } = &self.shared.node else { return Ok(()) };
+        if uplink.is_alive(now) {
+            return Ok(());
+        }
+        for range in self.ranges.led.clone() {
+            if self.raft_of(range).membership().voters.len() > 1 {
+                self.wake(now, range)?;
+                self.yield_if_stalled(now, range, ShardId::FIRST)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Transfers the leadership of a range that needs a silent shard. Its followers still hear from it, so they would not replace it.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(crate) fn yield_if_stalled(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        needed: ShardId,
+    ) -> Result<(), Fatal> {
+        // broken LeadsBesideStalledSequencer: return Ok(());
+        self.shared.writes.exchange.watch(needed);
+        if self.shared.writes.exchange.is_silent(needed)
+            && let Some(mut turn) = self.turn(range).filter(|turn| turn.group.transfers.is_empty())
+            // Before that, a leader does not know which follower has its log.
+            && turn.raft().is_term_committed()
+        {
+            turn.step_down(now, Origin::None)?;
+        }
+        Ok(())
     }
 
     pub(super) fn receive_message(

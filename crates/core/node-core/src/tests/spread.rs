@@ -198,6 +198,17 @@ fn a_leader_leaves_a_node_whose_sequencer_is_stalled() {
 }
 
 #[test]
+fn a_leader_leaves_a_node_whose_first_shard_is_stalled() {
+    // Without heartbeats of the node, its followers notice nothing.
+    let mut site = Site::start(false);
+    let leads = |site: &Site, node| site.shards[&(node, 1)].ranges_led().contains(&SEQUENCER);
+    let old = NODES.into_iter().find(|&node| leads(&site, node)).unwrap();
+    site.run_until(|site| site.shards[&(old, 1)].machine_of(SEQUENCER).is_none());
+    site.stalled = Some((old, 0));
+    site.run_until(|site| NODES.into_iter().any(|node| node != old && leads(site, node)));
+}
+
+#[test]
 fn a_router_notices_an_election_in_a_hibernating_range() {
     let (mut site, range) = (Site::split(), RangeId(4));
     let leads = |site: &Site, node| site.shards[&(node, 1)].ranges_led().contains(&range);
@@ -283,6 +294,7 @@ fn every_variant_is_caught() {
         ),
         ("LeavesSilentShardBehind", a_shard_that_was_silent_gets_the_latest_state_of_its_sequencer),
         ("LeadsBesideStalledSequencer", a_leader_leaves_a_node_whose_sequencer_is_stalled),
+        ("LeadsWithoutFirstShard", a_leader_leaves_a_node_whose_first_shard_is_stalled),
         ("RouterHibernatesThroughElection", a_router_notices_an_election_in_a_hibernating_range),
         ("LendsPartitionInUse", a_split_waits_while_its_right_hand_imports_a_snapshot),
         ("StartsWithoutNodes", a_shard_takes_no_range_for_lost_before_its_first_turn),

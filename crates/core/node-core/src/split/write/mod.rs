@@ -45,9 +45,7 @@ use crate::range::table::state_error;
 use crate::range::{Group, ShardState, Turn};
 use crate::shards::exchange::Exchange;
 use crate::wire::pb;
-use crate::{
-    Address, CoreConfig, Fatal, Origin, Problem, ProblemKind, Shard, ShardCount, ShardId, Token,
-};
+use crate::{Address, CoreConfig, Fatal, Problem, ProblemKind, Shard, ShardCount, ShardId, Token};
 
 /// A range is stalled if a write has waited for this many election timeouts. An election takes up to two.
 const STALLED_AFTER_TIMEOUTS: u32 = 3;
@@ -350,26 +348,6 @@ impl<E: Engine> Shard<E> {
         self.shared
             .writes
             .unfollow_idle(now.saturating_sub(self.shared.config.settings.range_hibernate_after));
-        Ok(())
-    }
-
-    /// Transfers the leadership of a range that needs a silent shard. It could serve no write, but its followers still hear from it.
-    #[cfg_attr(feature = "broken", broken::variants)]
-    fn yield_if_stalled(
-        &mut self,
-        now: Duration,
-        range: RangeId,
-        needed: ShardId,
-    ) -> Result<(), Fatal> {
-        // broken LeadsBesideStalledSequencer: return Ok(());
-        self.shared.writes.exchange.watch(needed);
-        if self.shared.writes.exchange.is_silent(needed)
-            && let Some(mut turn) = self.turn(range).filter(|turn| turn.group.transfers.is_empty())
-            // Before that, a leader does not know which follower has its log.
-            && turn.raft().is_term_committed()
-        {
-            turn.step_down(now, Origin::None)?;
-        }
         Ok(())
     }
 
