@@ -39,8 +39,8 @@ use crate::range::table::state_error;
 use crate::range::{ShardState, Turn};
 use crate::{Fatal, Shard};
 
-/// The maximum number of ranges that transfer their leadership at once when the disk is full.
-const HAND_OVERS_AT_ONCE: usize = 256;
+/// The maximum number of ranges that transfer their leadership at once when the disk is full, or when the first shard is stalled.
+pub(crate) const HAND_OVERS_AT_ONCE: usize = 256;
 
 /// A deleted key needs up to four times its length during its memtable flush, and must leave half of the free space to others.
 const FREE_SPACE_PER_DELETED_BYTE: u64 = 8;

@@ -53,6 +53,7 @@ use super::cluster::lifecycle::CatalogChanges;
 use super::peers::contacts::Heard;
 use super::{Fatal, Origin, Shard, ShardId};
 use crate::boot::Recovered;
+use crate::disk::HAND_OVERS_AT_ONCE;
 use crate::wire::pb;
 
 /// A message between two shards of a node. The driver must deliver each one, in the order in which its sender has returned them.
@@ -331,15 +332,21 @@ impl<E: Engine> Shard<E> {
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn watch_first_shard(&mut self, now: Duration) -> Result<(), Fatal> {
         // broken LeadsWithoutFirstShard: return Ok(());
-        let ShardRole::Other { uplink, .. } = &self.shared.node else { return Ok(()) };
+        let ShardRole::Other { uplink, .. } = &mut self.shared.node else { return Ok(()) };
         if uplink.is_alive(now) {
             return Ok(());
         }
-        for range in self.ranges.led.clone() {
-            if self.raft_of(range).membership().voters.len() > 1 {
-                self.wake(now, range)?;
-                self.yield_if_stalled(now, range, ShardId::FIRST)?;
-            }
+        // The whole process may have been paused, which only a probe can tell.
+        let exchange = &mut self.shared.writes.exchange;
+        exchange.watch(ShardId::FIRST);
+        if !exchange.is_silent(ShardId::FIRST) || !uplink.begin_transfers(now) {
+            return Ok(());
+        }
+        let is_shared = |&range: &RangeId| self.raft_of(range).membership().voters.len() > 1;
+        let shared = self.ranges.led.iter().copied().filter(is_shared);
+        for range in shared.take(HAND_OVERS_AT_ONCE).collect::<Vec<_>>() {
+            self.wake(now, range)?;
+            self.yield_if_stalled(now, range, ShardId::FIRST)?;
         }
         Ok(())
     }

@@ -5,6 +5,9 @@ use std::time::Duration;
 use super::{Body, CatalogCopy, Report};
 use crate::CoreConfig;
 
+/// The longest pause between two rounds of transfers, in multiples of the patience.
+const PAUSE_MAX: u32 = 8;
+
 /// See the [module](self).
 pub(crate) struct Uplink {
     catalog: CatalogCopy,
@@ -13,6 +16,8 @@ pub(crate) struct Uplink {
     /// first shard.
     patience: Duration,
     heard_at: Duration,
+    /// The earliest time for the next round of transfers.
+    transfers_at: Duration,
     /// The number of node state updates since the last report.
     unanswered: usize,
     last: Report,
@@ -25,6 +30,7 @@ impl Uplink {
             tolerance_bytes: config.memtable_tolerance_bytes(),
             patience: config.settings.request_timeout,
             heard_at: Duration::ZERO,
+            transfers_at: Duration::ZERO,
             unanswered: 0,
             last: Report::default(),
         }
@@ -41,12 +47,24 @@ impl Uplink {
             "node state updates keep their order"
         );
         self.heard_at = now;
+        self.transfers_at = now;
         self.unanswered += 1;
         std::mem::replace(&mut self.catalog, catalog)
     }
 
     pub(super) fn is_alive(&self, now: Duration) -> bool {
         now < self.heard_at + self.patience
+    }
+
+    /// Whether the shard may transfer its ranges now, because the first one is stalled. The pause between two rounds doubles: a transfer
+    /// blocks requests, and it may fail, or reach a node that is stalled as well and returns the range.
+    pub(super) fn begin_transfers(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.transfers_at;
+        if is_due {
+            let stalled_for = now.saturating_sub(self.heard_at);
+            self.transfers_at = now + stalled_for.min(PAUSE_MAX * self.patience);
+        }
+        is_due
     }
 
     /// The message with the current report, if the first shard needs it now.

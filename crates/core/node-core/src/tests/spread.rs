@@ -209,6 +209,33 @@ fn a_leader_leaves_a_node_whose_first_shard_is_stalled() {
 }
 
 #[test]
+fn a_leader_that_gets_its_range_back_during_a_stall_pauses_between_transfers() {
+    let mut site = Site::start(false);
+    let leads = |site: &Site, node| site.shards[&(node, 1)].ranges_led().contains(&SEQUENCER);
+    let old = NODES.into_iter().find(|&node| leads(&site, node)).unwrap();
+    let successor = |site: &Site| NODES.into_iter().find(|&node| node != old && leads(site, node));
+    site.stalled = Some((old, 0));
+    site.run_until(|site| successor(site).is_some());
+    let first_at = site.now;
+    site.ask((successor(&site).unwrap(), 1), Input::MoveLeader(SEQUENCER, Token(0), NodeId(old)));
+    site.run_until(|site| leads(site, old));
+    site.run_until(|site| successor(site).is_some());
+    let request_timeout = site.shards[&(old, 1)].shared.config.settings.request_timeout;
+    assert!(site.now >= first_at + request_timeout, "{:?}", site.now - first_at);
+}
+
+#[test]
+fn a_pause_of_the_process_wakes_no_range() {
+    let mut site = Site::start(false);
+    let leads = |site: &Site, node| site.shards[&(node, 1)].ranges_led().contains(&SEQUENCER);
+    let place = (NODES.into_iter().find(|&node| leads(&site, node)).unwrap(), 1);
+    site.run_until(|site| site.shards[&place].machine_of(SEQUENCER).is_none());
+    let shard = site.shards.get_mut(&place).unwrap();
+    shard.watch_first_shard(site.now + Duration::from_secs(60)).unwrap();
+    assert!(shard.machine_of(SEQUENCER).is_none());
+}
+
+#[test]
 fn a_router_notices_an_election_in_a_hibernating_range() {
     let (mut site, range) = (Site::split(), RangeId(4));
     let leads = |site: &Site, node| site.shards[&(node, 1)].ranges_led().contains(&range);
