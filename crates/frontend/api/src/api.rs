@@ -254,7 +254,7 @@ impl Api {
         bytes: usize,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let meter = Meter::expecting(account, bytes, self.config.memory_wait_max).await?;
+        let meter = Meter::encoding(account, bytes, self.config.memory_wait_max).await?;
         let (encoded, _meter) = self.run_large(account, move || (work(), meter)).await?;
         Ok(encoded)
     }

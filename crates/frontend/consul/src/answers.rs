@@ -271,9 +271,11 @@ async fn build_answer(
     }
     let is_crowded = selection.is_crowded(caller.limits());
     let datacenter = caller.keyspace.to_owned();
-    let work_bytes = selection.work_bytes();
-    let body =
-        encode(caller, client, work_bytes, move |out| selection.write(&datacenter, out)).await?;
+    let size = Size {
+        data_bytes: selection.data_bytes(),
+        filter_time_bytes: selection.filter_time_bytes(),
+    };
+    let body = encode(caller, client, size, move |out| selection.write(&datacenter, out)).await?;
     let is_large = is_crowded || body.len() > caller.limits().answer_bytes_max / 2;
     answer.body = Some(body);
     Ok((answer, is_large))
@@ -313,17 +315,27 @@ impl Write for Bounded {
     }
 }
 
-/// Encodes a body without holding up other keyspaces. `write` processes about `work_bytes`.
+/// The estimated cost of encoding a body.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Size {
+    pub(crate) data_bytes: usize,
+    /// The time for a filter, as the bytes that could be encoded in this time. A filter needs no memory.
+    pub(crate) filter_time_bytes: usize,
+}
+
+/// Encodes a body without holding up other keyspaces. A large one waits for its memory first, and the caller keeps its turns meanwhile.
+/// That bounds the number of reads of a keyspace that hold their data while they wait.
 pub(crate) async fn encode(
     caller: &Caller<'_>,
     client: &Client,
-    work_bytes: usize,
+    Size { data_bytes, filter_time_bytes }: Size,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
 ) -> Result<Bytes, Error> {
     caller.consul.metrics.encoded_answers.inc();
     let max = caller.limits().answer_bytes_max;
     // A buffer that grows would leave all its smaller sizes with the allocator. Values are a third larger in base64.
-    let capacity = max.min(work_bytes / 3 * 4);
+    let capacity = max.min(data_bytes / 3 * 4);
+    let work_bytes = data_bytes + filter_time_bytes;
     let work = move || {
         let mut out = Bounded { bytes: Vec::with_capacity(capacity), max };
         write(&mut out)

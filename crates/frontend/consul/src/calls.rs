@@ -395,11 +395,12 @@ async fn transact(
     let status = if outcome.is_ok() { StatusCode::OK } else { StatusCode::CONFLICT };
     let entries = || outcome.iter().flatten();
     let index = entries().filter_map(|entry| entry.indexes.modify).max().unwrap_or(1);
-    let work_bytes: usize =
+    let data_bytes: usize =
         entries().map(|entry| size_of_val(entry) + entry.key.len() + entry.value.len()).sum();
     let body = async {
         let write = move |out: &mut dyn Write| query::write_outcome(&outcome, is_read, out);
-        let body = answers::encode(caller, client, work_bytes, write).await?;
+        let size = answers::Size { data_bytes, filter_time_bytes: 0 };
+        let body = answers::encode(caller, client, size, write).await?;
         if body.len() <= answers::UNRESERVED_BYTES_MAX {
             return Ok(body);
         }
@@ -440,8 +441,9 @@ async fn renew_session(
     let session = sessions::renew(caller, id).await?;
     // The node that has created the session may be gone, and some node must release its locks.
     caller.datacenter()?;
-    let body =
-        answers::encode(caller, client, 0, move |out| query::write_sessions(&[session], out));
+    let body = answers::encode(caller, client, answers::Size::default(), move |out| {
+        query::write_sessions(&[session], out)
+    });
     Ok(json_response(body.await?))
 }
 

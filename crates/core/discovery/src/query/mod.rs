@@ -318,10 +318,10 @@ impl Selection {
         self.entries.len() + self.keys.len() > limits.listed_keys_max / 2
     }
 
-    /// An estimate of the time for [`Selection::write`], as the bytes that it would encode in this time.
+    /// An estimate of the time that [`Selection::write`] needs for the filter, as the bytes that it would encode in this time.
     #[must_use]
-    pub fn work_bytes(&self) -> usize {
-        self.data_bytes() + self.filter_work_bytes() / FILTER_SPEEDUP
+    pub fn filter_time_bytes(&self) -> usize {
+        self.filter_work_bytes() / FILTER_SPEEDUP
     }
 
     /// A comparison may visit the node for each instance, and the tags for each check.
@@ -338,8 +338,9 @@ impl Selection {
         filter.terms().saturating_mul(self.rows.iter().map(of_row).sum())
     }
 
-    /// An answer repeats the node for each instance, and the tags for each check.
-    fn data_bytes(&self) -> usize {
+    /// An estimate of the bytes that [`Selection::write`] encodes. It repeats the node for each instance, and the tags for each check.
+    #[must_use]
+    pub fn data_bytes(&self) -> usize {
         let of_record = |record: &Record| (record.bytes + ITEM_BYTES) * record.checks.len().max(1);
         let of_session =
             |session: &Arc<Session>| session.vital_checks().map(String::len).sum::<usize>();

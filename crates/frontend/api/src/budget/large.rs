@@ -107,6 +107,21 @@ impl Meter {
         }
     }
 
+    /// Waits for the memory to encode a response of about this size, unless it is small. A buffer that must grow or shrink exists twice
+    /// for a moment. The reservation covers that too, as far as it fits beside the data that the account already pays for.
+    ///
+    /// # Errors
+    /// If there is no memory within `timeout`.
+    pub(crate) async fn encoding(
+        account: &Arc<Account>,
+        bytes: usize,
+        timeout: Duration,
+    ) -> Result<Self, Failure> {
+        let held = usize::try_from(account.open_bytes()).unwrap_or(usize::MAX);
+        let room = account.reservation_bytes_max(Use::Responses).saturating_sub(held);
+        Self::expecting(account, (room / 2).clamp(bytes / 2, bytes), timeout).await
+    }
+
     /// Waits for the memory of a response whose size is known.
     ///
     /// # Errors
@@ -168,6 +183,17 @@ mod tests {
         drop(first);
         let _granted = larger.await.unwrap();
         assert_eq!(budget.pool(Use::Responses).waiting.get(), 1);
+    }
+
+    #[tokio::test]
+    async fn the_encoding_of_the_largest_response_fits_beside_its_data() {
+        for (data_mib, reserved_mib) in [(6, 16), (24, 32)] {
+            let account = budget(64 * MIB).open(host(1));
+            let _data = account.charge(data_mib * MIB);
+            let meter = Meter::encoding(&account, data_mib / 3 * 4 * MIB, LONG).await.unwrap();
+            assert!(!account.is_closed());
+            assert_eq!(meter.reservation.unwrap().bytes(), reserved_mib * MIB);
+        }
     }
 
     #[tokio::test]
