@@ -416,7 +416,7 @@ impl Mark {
         row.put_u64(self.collected_changes);
         row.put_u64(self.live_keys);
         row.put_u64(self.span_version);
-        if self.protected_from < self.compacted || self.tally != Tally::at(self.collected) {
+        if self.has_protected_history() {
             row.put_i64(self.protected_from.0);
             row.put_i64(self.tally.revision.0);
             row.put_u64(self.tally.changes);
@@ -480,7 +480,15 @@ impl Mark {
             span_version: u64::from_be_bytes(span_version),
         };
         mark.check()?;
+        if !of_protected_history.is_empty() && !mark.has_protected_history() {
+            return Err(corrupted("the mark describes a protected history that is empty"));
+        }
         Ok(mark)
+    }
+
+    /// Whether the row needs the fields of the protected history.
+    fn has_protected_history(&self) -> bool {
+        self.protected_from < self.compacted || self.tally != Tally::at(self.collected)
     }
 
     fn check(&self) -> Result<(), EngineError> {
