@@ -143,10 +143,10 @@ impl Cluster {
         }
     }
 
-    /// An administrator asks for retries until a member has no quarantined replica.
+    /// An administrator asks for a retry whenever the catalog shows a quarantined replica on a member. That can outlast the member's
+    /// record of the crashes: data replicas stay quarantined if their sequencer is replaced.
     pub(super) fn retry(&mut self, id: NodeId) -> Result<(), Finding> {
-        let host = self.hosts.get(&id).filter(|host| !host.removed && !host.corrupt);
-        if !host.is_some_and(|host| host.crashes.values().any(|one| one.deaths >= DEATHS_MAX)) {
+        if self.hosts.get(&id).is_none_or(|host| host.removed || host.corrupt) {
             return Ok(());
         }
         self.post(self.now + Duration::from_secs(1), Action::Retry(id));
