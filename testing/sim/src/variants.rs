@@ -275,6 +275,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "ImportsIntoLentRightHand", mistake: None, prepare: with_splits_and_merges },
     Variant { name: "ReloadsLentRightHand", mistake: None, prepare: with_splits_and_merges },
     Variant { name: "AnswersAheadOfSequencer", mistake: None, prepare: with_splits },
+    Variant { name: "WaitsForTimeoutAtSilentNode", mistake: None, prepare: with_splits },
     Variant { name: "WritesDuringFirstSplit", mistake: None, prepare: with_splits_and_merges },
     Variant { name: "OverwritesNewerRightHand", mistake: None, prepare: with_splits_and_merges },
     Variant { name: "SendsSnapshotDuringSplit", mistake: None, prepare: with_splits_and_merges },

@@ -326,8 +326,11 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
-    /// Lets leaders report new sizes, and apply the compactions of their sequencers. The core calls this regularly.
+    /// Lets leaders report new sizes and apply the compactions of their sequencers, and lets the router avoid silent nodes. The core calls
+    /// this regularly.
     pub(crate) fn settle_writes(&mut self, now: Duration) -> Result<(), Fatal> {
+        let patience = STALLED_AFTER_TIMEOUTS * self.shared.config.replica.election_timeout;
+        self.shared.writes.router.avoid_late_nodes(now, patience);
         for (sequencer, range) in self.shared.writes.awake.clone() {
             if range == sequencer {
                 self.wake_uncompacted(sequencer)?;

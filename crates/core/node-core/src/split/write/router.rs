@@ -67,6 +67,14 @@ enum Place {
     Answered(Revision, Box<Response>),
 }
 
+/// The node that has last answered for a range.
+#[derive(Clone, Copy)]
+struct Leader {
+    node: NodeId,
+    /// The latest call that had begun by then.
+    known_after: CallId,
+}
+
 /// The writes that this node has sent to data ranges.
 pub(crate) struct Router<C> {
     timeout: Duration,
@@ -78,9 +86,8 @@ pub(crate) struct Router<C> {
 
     /// The answered calls, by sequencer and revision.
     answered: BTreeSet<(RangeId, Revision, CallId)>,
-    /// The node that has last answered for each range.
-    leaders: BTreeMap<RangeId, NodeId>,
-    /// For each range, the node that has left its last call without an answer. It outlasts an idle time of the keyspace, or each call of a
+    leaders: BTreeMap<RangeId, Leader>,
+    /// For each range, the node that has last left a call without an answer. It outlasts an idle time of the keyspace, or each call of a
     /// client that rarely writes would wait at the same node.
     silent: BTreeMap<RangeId, NodeId>,
     /// The ranges whose last call was late, and when that was last seen.
@@ -161,7 +168,7 @@ impl<C> Router<C> {
         &self.calls[&id].call
     }
 
-    /// The node that has left a call for this range without an answer, unless a call has succeeded since.
+    /// The node that has left a call for this range without an answer, unless it has answered another since.
     pub(super) fn silent_node(&self, range: RangeId) -> Option<NodeId> {
         self.silent.get(&range).copied()
     }
@@ -177,8 +184,8 @@ impl<C> Router<C> {
         has_room: impl Fn(NodeId, &Command) -> bool,
     ) -> Option<NodeId> {
         let pending = self.calls.get_mut(&id).expect("the call is pending");
-        let mut nodes =
-            self.leaders.get(&pending.call.range).copied().into_iter().chain(candidates);
+        let leader = self.leaders.get(&pending.call.range).map(|leader| leader.node);
+        let mut nodes = leader.into_iter().chain(candidates);
         let node = nodes.find(|node| !pending.refused.contains(node) && is_usable(*node));
         if node.is_some_and(|node| has_room(node, &pending.call.command)) {
             return node;
@@ -270,16 +277,12 @@ impl<C> Router<C> {
         let Call { sequencer, range, .. } = pending.call;
         // Only a leader gives a definite answer.
         if answer.as_ref().is_err_and(|error| error.effect() == keyspace::Effect::Unknown) {
-            self.leaders.remove(&range);
-            // The count is gone if the range was deleted meanwhile.
-            if self.counts.contains_key(&range) {
-                if self.silent.len() >= SILENT_MAX {
-                    self.silent.pop_first();
-                }
-                self.silent.insert(range, node);
-            }
+            self.avoid(range, node);
         } else {
-            self.leaders.insert(range, node);
+            self.suggest(range, node);
+            if self.silent_node(range) == Some(node) {
+                self.silent.remove(&range);
+            }
         }
         match answer {
             // Only these errors prove that the call has had no effect (W9).
@@ -296,7 +299,6 @@ impl<C> Router<C> {
                 // broken AnswersAheadOfSequencer: let revision = 0;
                 let revision = Revision(revision);
                 self.stalled.remove(&range);
-                self.silent.remove(&range);
                 self.set_place(
                     id,
                     Place::Answered(revision, Box::new(response)),
@@ -305,6 +307,37 @@ impl<C> Router<C> {
                 self.answered.insert((sequencer, revision, id));
                 self.check_sequencer(sequencer);
             }
+        }
+    }
+
+    /// The next calls for a range try this node last.
+    fn avoid(&mut self, range: RangeId, node: NodeId) {
+        self.leaders.remove(&range);
+        // The count is gone if the range was deleted meanwhile.
+        if self.counts.contains_key(&range) {
+            if self.silent.len() >= SILENT_MAX && !self.silent.contains_key(&range) {
+                self.silent.pop_first();
+            }
+            self.silent.insert(range, node);
+        }
+    }
+
+    /// Avoids each node that has a call older than `patience`, unless the range has answered since that call began. The range may have
+    /// elected another leader long before the call times out. The call itself stays where it is, because it may have arrived (W9).
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn avoid_late_nodes(&mut self, now: Duration, patience: Duration) {
+        // broken WaitsForTimeoutAtSilentNode: return;
+        let mut silent = BTreeMap::new();
+        for (&id, pending) in self.calls.iter().take_while(|(_, one)| one.began + patience <= now) {
+            let range = pending.call.range;
+            if let Place::Node(node, _) = pending.place
+                && self.leaders.get(&range).is_none_or(|leader| leader.known_after < id)
+            {
+                silent.insert(range, node);
+            }
+        }
+        for (range, node) in silent {
+            self.avoid(range, node);
         }
     }
 
@@ -319,8 +352,8 @@ impl<C> Router<C> {
     }
 
     /// The next call for a range tries this node first.
-    pub(crate) fn suggest(&mut self, range: RangeId, leader: NodeId) {
-        self.leaders.insert(range, leader);
+    pub(crate) fn suggest(&mut self, range: RangeId, node: NodeId) {
+        self.leaders.insert(range, Leader { node, known_after: self.last_id });
     }
 
     /// Removes each sequencer that has calls from the set.
@@ -418,6 +451,7 @@ mod tests {
     const SEQUENCER: RangeId = RangeId(3);
     const RANGE: RangeId = RangeId(4);
     const TIMEOUT: Duration = Duration::from_secs(7);
+    const PATIENCE: Duration = Duration::from_secs(3);
     const NOW: Duration = Duration::ZERO;
     const CALL: CallId = CallId(SHARDS_MAX as u64);
 
@@ -460,7 +494,51 @@ mod tests {
             a_write_finds_the_leader_and_its_response_waits_for_the_sequencer();
             Ok(())
         });
+        search.variant("WaitsForTimeoutAtSilentNode", None, [0], |_| {
+            a_node_with_a_late_call_is_avoided_until_it_answers();
+            Ok(())
+        });
         search.end();
+    }
+
+    fn put() -> Result<Response, Error> {
+        Ok(Response::Put(PutResponse::default()))
+    }
+
+    #[test]
+    fn a_node_with_a_late_call_is_avoided_until_it_answers() {
+        let mut router = Router::new(ShardId::FIRST, TIMEOUT);
+        router.suggest(RANGE, NodeId(1));
+        begin(&mut router);
+        send(&mut router);
+        router.avoid_late_nodes(PATIENCE / 2, PATIENCE);
+        assert_eq!(router.silent_node(RANGE), None);
+        router.avoid_late_nodes(PATIENCE, PATIENCE);
+        assert_eq!(router.silent_node(RANGE), Some(NodeId(1)));
+        assert!(router.leaders.is_empty() && router.unsent.is_empty() && router.ended.is_empty());
+
+        // The answer of another node shows the leader. It does not show that the first one works.
+        begin(&mut router);
+        router.sent(router.last_id, NodeId(2), None);
+        router.answered(PATIENCE, router.last_id, put());
+        router.avoid_late_nodes(2 * PATIENCE, PATIENCE);
+        assert_eq!(router.leaders[&RANGE].node, NodeId(2));
+        assert_eq!(router.silent_node(RANGE), Some(NodeId(1)));
+        router.answered(2 * PATIENCE, CALL, Err(Error::NotLeader));
+        assert_eq!(router.silent_node(RANGE), None);
+    }
+
+    #[test]
+    fn a_leader_that_answers_other_calls_is_not_avoided() {
+        let mut router = Router::new(ShardId::FIRST, TIMEOUT);
+        for _ in 0..2 {
+            begin(&mut router);
+            router.sent(router.last_id, NodeId(1), None);
+        }
+        router.answered(NOW, router.last_id, put());
+        router.avoid_late_nodes(PATIENCE, PATIENCE);
+        assert_eq!(router.leaders[&RANGE].node, NodeId(1));
+        assert_eq!(router.silent_node(RANGE), None);
     }
 
     #[test]
