@@ -160,9 +160,18 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
+    /// Whether consensus would accept a round of any size. A refused round loses the transactions that it has accepted. Their next attempts
+    /// follow the round that aborts their intents, and so could be refused for ever.
+    fn has_room_for_round(&self) -> bool {
+        let proposed = self.raft().proposed_bytes();
+        // The last entry of a round is shorter than all of `ROUND_BYTES`.
+        proposed == 0 || proposed + 2 * ROUND_BYTES <= self.raft().config().uncommitted_bytes_max
+    }
+
     /// Returns whether there was anything to look at.
     fn decide(&mut self, now: Duration) -> Result<bool, Fatal> {
-        let may_propose = self.group.may_propose() && !self.group.is_corrupt;
+        let may_propose =
+            self.group.may_propose() && !self.group.is_corrupt && self.has_room_for_round();
         // A round that only waits for its time costs nothing more. If it counted, later writes would wait twice.
         let ended = if self.group.applying.waits_for_time() {
             self.raft().committed().0
