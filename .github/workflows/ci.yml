@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-latest
     # .ci/install uses the packages of Debian. Chromium needs more shared memory than a container has by default.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --shm-size 1g
     timeout-minutes: 120
     steps:
@@ -43,6 +43,6 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: cargo xtask test
       - run: cargo xtask readme --quick

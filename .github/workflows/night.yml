@@ -16,7 +16,7 @@ jobs:
     runs-on: ubuntu-latest
     # The tests create namespaces, mount file systems and boot containers, so they need all privileges.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --shm-size 1g
     timeout-minutes: 300
     steps:

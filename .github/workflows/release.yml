@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-latest
     # buildah and the tests of the packages need all privileges. The image has the compiler and the C library that were qualified.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged
     timeout-minutes: 240
     steps:
@@ -99,7 +99,7 @@ jobs:
     if: vars.PUBLISH_LIBRARIES == 'true'
     needs: files
     runs-on: ubuntu-latest
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
       - run: cargo publish --workspace --locked

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use crate::run::{cargo, compiler_for, target_dir};
+use crate::run::{cargo, require_target, target_dir};
 
 pub(crate) const TARGET: &str = "wasm32-unknown-unknown";
 
@@ -16,14 +16,14 @@ pub(crate) fn run() -> Result<()> {
 
 /// Builds the module, and returns its path.
 pub(crate) fn build() -> Result<PathBuf> {
-    // The compiler may differ from that of the other builds, so it gets its own directory.
+    require_target(TARGET)?;
+    // The profile differs from that of the other builds, so it gets its own directory.
     let directory = target_dir().join("lab-wasm");
     let build = ["rustc", "--locked", "--package=quorate-lab-page", "--lib", "--crate-type=cdylib"];
     cargo(&[&build[..], &["--release", "--target", TARGET]].concat())
         // Each visitor downloads the module.
         .env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "s")
         .env("CARGO_PROFILE_RELEASE_STRIP", "true")
-        .env("RUSTC", compiler_for(TARGET, "wasm")?)
         .env("CARGO_TARGET_DIR", &directory)
         .run_quietly()?;
     Ok(directory.join(TARGET).join("release/lab_page.wasm"))

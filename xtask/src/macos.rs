@@ -1,13 +1,13 @@
 //! `cargo xtask macos`: checks on Linux that all crates and their tests compile for macOS.
 //!
-//! The compiler is the oldest one that we support, so this also checks `rust-version`. Zig compiles most C code of the dependencies,
-//! because it has the headers of macOS. Nothing is linked or run: that needs Apple's frameworks and a Mac.
+//! Zig compiles most C code of the dependencies, because it has the headers of macOS. Nothing is linked or run: that needs
+//! Apple's frameworks and a Mac.
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 
-use crate::run::{builder, installed, program, target_dir};
+use crate::run::{cargo, program, require_target, target_dir, tool};
 use crate::suite;
 
 const TARGET: &str = "aarch64-apple-darwin";
@@ -23,14 +23,8 @@ exec "$ZIG" cc -target aarch64-macos "$@"
 
 /// Returns the name and version of the compiler.
 pub(crate) fn check() -> Result<String> {
-    let find =
-        |file: &str| installed(file).context("a compiler is missing: run `.ci/install macos`");
-    let rust = find(&format!("lib/rustlib/{TARGET}"))?;
-    let rustc = rust.join("bin/rustc");
-    let zig = find("bin/zig")?.join("bin/zig");
-    let oldest = concat!("rustc ", env!("CARGO_PKG_RUST_VERSION"));
-    let version = program(&rustc.to_string_lossy(), &["--version"]).output()?;
-    ensure!(version.starts_with(oldest), "{} is not {oldest}", rustc.display());
+    require_target(TARGET)?;
+    let zig = tool("zig", "macos")?;
 
     let directory = target_dir().join("macos");
     let c_compiler = directory.join("zig-cc");
@@ -40,13 +34,13 @@ pub(crate) fn check() -> Result<String> {
     let check = ["check", "--locked", "--all-targets", "--keep-going", "--target", TARGET];
     // Zig lacks a header that mimalloc needs, so this replaces its build script.
     let without_mimalloc = format!("--config=target.{TARGET}.mimalloc.rustc-link-lib=[]");
-    builder(rust.join("bin/cargo"), &[&check, suite::QUICK, &[&without_mimalloc]].concat())
-        .env("RUSTC", rustc)
+    cargo(&[&check, suite::QUICK, &[&without_mimalloc]].concat())
         .env("RUSTFLAGS", "--deny warnings")
         .env("CARGO_INCREMENTAL", "0")
         .env("CARGO_TARGET_DIR", directory)
         .env("ZIG", zig)
         .env(&format!("CC_{TARGET}"), c_compiler)
         .run()?;
-    Ok(oldest.to_owned())
+    let version = program("rustc", &["--version"]).output()?;
+    Ok(version.split(" (").next().unwrap_or_default().to_owned())
 }

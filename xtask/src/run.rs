@@ -54,19 +54,14 @@ pub(crate) fn tool(name: &str, part: &str) -> Result<String> {
     Ok(found.join(file).to_string_lossy().into_owned())
 }
 
-/// The user's own compiler if it has the target, or else the one that `.ci/install PART` has installed.
-pub(crate) fn compiler_for(target: &str, part: &str) -> Result<String> {
-    let library = format!("lib/rustlib/{target}");
-    let sysroot = program("rustc", &["--print", "sysroot"]).output()?;
-    if Path::new(sysroot.trim()).join(&library).exists() {
-        return Ok("rustc".into());
-    }
-    let toolchain = installed(&library).with_context(|| {
-        format!(
-            "no compiler has the target: run `rustup target add {target}` or `.ci/install {part}`"
-        )
-    })?;
-    Ok(toolchain.join("bin/rustc").to_string_lossy().into_owned())
+/// Fails unless the compiler has the standard library of this target.
+pub(crate) fn require_target(target: &str) -> Result<()> {
+    let libraries = program("rustc", &["--print=target-libdir", "--target", target]).output()?;
+    ensure!(
+        Path::new(libraries.trim()).exists(),
+        "the compiler lacks a target: run `rustup target add {target}`"
+    );
+    Ok(())
 }
 
 /// Creates an empty directory, and deletes the old one if it exists.

@@ -138,7 +138,7 @@ const LONG_BUILDS: [LongBuild; 5] = [
         })],
     },
     LongBuild {
-        task: || Bundle::compilation(STORE, AMD64, "rustc"),
+        task: || Bundle::compilation(STORE, AMD64),
         jobs: &[
             ("packages and runbooks", |_| {
                 release::task(&["store", "deb", "image", "--arch", "amd64"].map(str::to_owned))?;

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use super::notices::Notices;
 use super::{VERSION, archive};
-use crate::run::{Task, cargo, compiler_for, program, read, recreate_dir, target_dir, write};
+use crate::run::{Task, cargo, program, read, recreate_dir, require_target, target_dir, write};
 
 /// The names of the packages, and of their binaries.
 pub(crate) const STORE: &str = "quorate";
@@ -48,15 +48,6 @@ impl Architecture {
     fn tool(self, name: &str) -> String {
         format!("{}{name}", self.cross.map_or("", |(prefix, _)| prefix))
     }
-
-    pub(super) fn compiler(self) -> Result<String> {
-        compiler_for(self.target, "release")
-    }
-
-    /// The compiler of another architecture may have another version, so it gets its own directory.
-    fn build_directory(self) -> PathBuf {
-        if self.cross.is_some() { target_dir().join(self.name) } else { target_dir() }
-    }
 }
 
 /// A directory with a static binary, its completions, its manual pages, and the licenses.
@@ -68,7 +59,7 @@ pub(crate) struct Bundle {
 
 impl Bundle {
     /// The command that compiles the binary.
-    pub(crate) fn compilation(name: &str, architecture: Architecture, compiler: &str) -> Task {
+    pub(crate) fn compilation(name: &str, architecture: Architecture) -> Task {
         let mut build =
             cargo(&["rustc", "--locked", "--release", "--package", name, "--bin", name])
                 .env("QUORATE_COMMIT", crate::e2e::commit())
@@ -77,8 +68,6 @@ impl Bundle {
             let target = architecture.target.to_uppercase().replace('-', "_");
             build = build
                 .arg(format!("--target={}", architecture.target))
-                .env("RUSTC", compiler)
-                .env("CARGO_TARGET_DIR", architecture.build_directory())
                 .env(&format!("CARGO_TARGET_{target}_LINKER"), architecture.tool("gcc"));
         }
         // Only the last step gets this flag, because procedural macros cannot be static.
@@ -96,9 +85,10 @@ impl Bundle {
     pub(super) fn compile(name: &str, architecture: Architecture) -> Result<PathBuf> {
         let is_possible = cfg!(all(target_os = "linux", target_arch = "x86_64"));
         ensure!(is_possible, "a release is built on Linux on x86-64");
-        Self::compilation(name, architecture, &architecture.compiler()?).run()?;
+        require_target(architecture.target)?;
+        Self::compilation(name, architecture).run()?;
         let target = if architecture.cross.is_some() { architecture.target } else { "" };
-        Ok(architecture.build_directory().join(target).join("release").join(name))
+        Ok(target_dir().join(target).join("release").join(name))
     }
 
     /// # Errors

@@ -151,7 +151,7 @@ fn check(tag: Option<&str>) -> Result<String> {
     for name in ["mdbook", "lychee", "syft", "helm"] {
         tool(name, "release")?;
     }
-    crate::run::compiler_for(ARM64.target, "release")?;
+    crate::run::require_target(ARM64.target)?;
     program(&tool("actionlint", "release")?, &[]).run()?;
     crate::ci::licenses()?;
     notes(&read("CHANGELOG.md")?, tag)

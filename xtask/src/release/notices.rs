@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::VERSION;
 use super::bundle::Architecture;
-use crate::run::{cargo, compiler_for, program, read, root, tool, write};
+use crate::run::{cargo, program, read, root, tool, write};
 
 /// The console and the lab's page contain these libraries from npm.
 const VENDOR: &str = "crates/frontend/server/console/vendor";
@@ -48,7 +48,7 @@ impl Notices {
     /// The components of a package for a target without a C library, such as WebAssembly.
     pub(crate) fn of(name: &'static str, target: &str) -> Result<Self> {
         let mut components = crates(name, target)?;
-        components.push(standard_library(target)?);
+        components.push(standard_library()?);
         let origins = read(format!("{VENDOR}/README.md"))?;
         for (name, license) in SCRIPTS {
             let version = version_after(&origins, name)
@@ -198,8 +198,8 @@ fn c_library(architecture: Architecture) -> Result<Component> {
     })
 }
 
-fn standard_library(target: &str) -> Result<Component> {
-    let line = program(&compiler_for(target, "release")?, &["--version"]).output()?;
+fn standard_library() -> Result<Component> {
+    let line = program("rustc", &["--version"]).output()?;
     let version = version_after(&line, "rustc").context("rustc prints no version")?;
     Ok(Component {
         name: "rust-std".to_owned(),

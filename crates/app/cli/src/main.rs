@@ -4,9 +4,6 @@ use std::ffi::{c_int, c_long, c_void};
 use std::io;
 use std::process::ExitCode;
 
-/// The number of mimalloc's option `purge_delay`, for which its Rust crate has no constant.
-const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-
 /// The allocator returns freed memory to the system after this time, unless `MIMALLOC_PURGE_DELAY` is set. It is long
 /// enough for the next requests to reuse their buffers, and too short for a member to keep the memory of old memtables.
 const PURGE_DELAY_MS: c_long = 250;
@@ -22,7 +19,10 @@ fn main() -> ExitCode {
     #[expect(unsafe_code, reason = "the allocator has no safe interface for its options")]
     // SAFETY: the functions only store their arguments, and no other thread exists yet. The callback allocates no memory.
     unsafe {
-        libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS);
+        libmimalloc_sys::mi_option_set_default(
+            libmimalloc_sys::mi_option_purge_delay,
+            PURGE_DELAY_MS,
+        );
         libmimalloc_sys::mi_register_error(Some(on_allocator_error), std::ptr::null_mut());
     }
     cli::main()

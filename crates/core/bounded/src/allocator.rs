@@ -35,10 +35,6 @@ struct CountingAllocator;
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size());
-        if layout.align() <= align_of::<usize>() {
-            // SAFETY: each block of mimalloc has this alignment, and all are freed in the same way. Asking for it would double the cost.
-            return unsafe { libmimalloc_sys::mi_malloc(layout.size()).cast() };
-        }
         // SAFETY: the caller has the same obligations.
         unsafe { MiMalloc.alloc(layout) }
     }

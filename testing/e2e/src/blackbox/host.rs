@@ -93,7 +93,7 @@ impl Helpers {
         let shim_source = source("shim.c", include_str!("shim.c"))?;
         let power_source = source("power_off.c", include_str!("power_off.c"))?;
         let (shim, power_off) = (directory.join("shim.so"), directory.join("power_off"));
-        let flags = ["-O1", "-Wall", "-Werror"].map(OsStr::new);
+        let flags = ["-std=gnu23", "-O1", "-Wall", "-Werror"].map(OsStr::new);
         let shared = ["-shared", "-fPIC", "-o"].map(OsStr::new);
         let libraries = ["-ldl"].map(OsStr::new);
         let files = [shim.as_os_str(), shim_source.as_os_str()];

@@ -1,4 +1,4 @@
-//! JSON Web Tokens with the method `ES512` (RFC 7518 §3.4). `jsonwebtoken` lacks it, because ring lacks the curve P-521.
+//! JSON Web Tokens with the method `ES512` (RFC 7518 §3.4). `jsonwebtoken` lacks it, and ring lacks its curve, P-521.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;

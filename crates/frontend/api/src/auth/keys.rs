@@ -11,7 +11,7 @@
 
 use std::fmt;
 
-use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey};
+use jsonwebtoken::{Algorithm, AlgorithmFamily as Family, DecodingKey, EncodingKey};
 use p521::ecdsa::{SigningKey, VerifyingKey};
 use ring::rand::SystemRandom;
 use ring::signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, RsaKeyPair};
@@ -73,14 +73,6 @@ impl JwtError {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Family {
-    Hmac,
-    Rsa,
-    Ec,
-    Ed,
-}
-
 impl Jwt {
     /// Reads the contents of the key files. With only a public key, a node accepts tokens but issues none.
     ///
@@ -103,16 +95,16 @@ impl Jwt {
         }
     }
 
-    /// `HS256` with this secret.
-    pub(super) fn of_secret(secret: &[u8]) -> Self {
-        Self(Keys::of_secret(Algorithm::HS256, secret))
+    /// `HS256` with this secret, unless it is empty.
+    pub(super) fn of_secret(secret: &[u8]) -> Option<Self> {
+        Keys::of_secret(Algorithm::HS256, secret).map(Self)
     }
 }
 
 impl Keys {
-    fn of_secret(method: Algorithm, secret: &[u8]) -> Self {
-        let private = Some(EncodingKey::from_secret(secret));
-        Self::Common { method, private, public: DecodingKey::from_secret(secret) }
+    fn of_secret(method: Algorithm, secret: &[u8]) -> Option<Self> {
+        let private = Some(EncodingKey::from_secret(secret).ok()?);
+        Some(Self::Common { method, private, public: DecodingKey::from_secret(secret).ok()? })
     }
 
     fn common(
@@ -120,15 +112,16 @@ impl Keys {
         private: Option<&[u8]>,
         public: Option<&[u8]>,
     ) -> Result<Self, JwtError> {
-        if family(method) == Family::Hmac {
-            let secret = private.filter(|secret| !secret.is_empty()).ok_or(JwtError::NoKey)?;
-            return Ok(Self::of_secret(method, secret));
+        if method.family() == Family::Hmac {
+            return private
+                .and_then(|secret| Self::of_secret(method, secret))
+                .ok_or(JwtError::NoKey);
         }
         let pair = private.map(|pem| key_pair(method, pem)).transpose()?;
         let (private, derived) = pair.unzip();
         let read = |pem| public_key(pem).filter(|key| fits(method, key)).ok_or(JwtError::Public);
         let public = public.map(read).transpose()?.or(derived).ok_or(JwtError::NoKey)?;
-        let public = match family(method) {
+        let public = match method.family() {
             Family::Ec => DecodingKey::from_ec_der(&public),
             Family::Ed => DecodingKey::from_ed_der(&public),
             Family::Rsa | Family::Hmac => DecodingKey::from_rsa_der(&public),
@@ -160,20 +153,11 @@ impl fmt::Debug for Jwt {
     }
 }
 
-fn family(method: Algorithm) -> Family {
-    match method {
-        Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512 => Family::Hmac,
-        Algorithm::ES256 | Algorithm::ES384 => Family::Ec,
-        Algorithm::EdDSA => Family::Ed,
-        _ => Family::Rsa,
-    }
-}
-
 /// Returns the private key, and its public key without a description of the algorithm.
 fn key_pair(method: Algorithm, pem: &[u8]) -> Result<(EncodingKey, Vec<u8>), JwtError> {
     let key = PrivateKeyDer::from_pem_slice(pem).map_err(JwtError::private)?;
     let der = key.secret_der();
-    match family(method) {
+    match method.family() {
         Family::Ec => {
             let (curve, algorithm) = match method {
                 Algorithm::ES256 => (P_256, &signature::ECDSA_P256_SHA256_FIXED_SIGNING),

@@ -25,6 +25,7 @@ pub(crate) mod config;
 mod es512;
 mod keys;
 mod passwords;
+mod signatures;
 mod tokens;
 
 use std::cell::RefCell;
@@ -235,7 +236,7 @@ async fn verify_simple(keyspace: &Rc<Keyspace>, token: &str) -> Result<Option<Cl
     let view = keyspace.node.view();
     let mut permissions = keyspace.permissions.borrow_mut();
     let key = permissions.token_key(&view)?;
-    let claims = key.and_then(|key| tokens::verify(&Jwt::of_secret(&key), signed));
+    let claims = key.and_then(|key| tokens::verify(&Jwt::of_secret(&key)?, signed));
     // An attacker with the key could claim a future auth revision. The cache would then keep that token valid after the key has changed.
     let revision = permissions.revision(&view)?;
     Ok(claims.filter(|claims| claims.has_index(suffix)).map(|claims| claims.not_after(revision)))
@@ -250,9 +251,8 @@ pub(crate) fn is_of_administrator(catalog: &Keyspace, token: &[u8]) -> Result<bo
     }
     let signed = str::from_utf8(token).ok().and_then(|text| text.rsplit_once('.'));
     let key = catalog.permissions.borrow_mut().token_key(&catalog.node.view())?;
-    Ok(key
-        .zip(signed)
-        .is_some_and(|(key, (signed, _))| tokens::verify(&Jwt::of_secret(&key), signed).is_some()))
+    let jwt = key.and_then(|key| Jwt::of_secret(&key));
+    Ok(jwt.zip(signed).is_some_and(|(jwt, (signed, _))| tokens::verify(&jwt, signed).is_some()))
 }
 
 /// Issues a token for a user whose password was correct at this auth revision.
@@ -273,7 +273,7 @@ pub(crate) async fn issue(
     let index = keyspace.node.view().applied().index;
     // Add one second to the expiry, because the current second may be nearly over.
     let signed = tokens::sign(
-        &Jwt::of_secret(&key),
+        &Jwt::of_secret(&key).ok_or_else(|| Failure::internal("the key for tokens is empty"))?,
         audience(keyspace),
         &user,
         revision,

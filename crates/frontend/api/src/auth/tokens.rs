@@ -6,8 +6,8 @@ use jsonwebtoken::{Header, Validation};
 use keyspace::Error;
 use serde::Deserialize;
 
-use super::es512;
 use super::keys::{Jwt, Keys};
+use super::{es512, signatures};
 use crate::failure::Failure;
 
 /// The content of a token. Numbers may have fractions, and times are seconds since 1970.
@@ -100,6 +100,7 @@ pub(super) fn sign(
     }
     match &jwt.0 {
         Keys::Common { method, private: Some(key), .. } => {
+            signatures::install();
             jsonwebtoken::encode(&Header::new(*method), &claims, key)
                 .map_err(|error| Failure::internal(format!("cannot sign a token: {error}")))
         }
@@ -118,5 +119,6 @@ pub(super) fn verify(jwt: &Jwt, token: &str) -> Option<Claims> {
     rules.required_spec_claims.clear();
     rules.validate_exp = false;
     rules.validate_aud = false;
+    signatures::install();
     jsonwebtoken::decode(token, public, &rules).ok().map(|token| token.claims)
 }

@@ -1,7 +1,7 @@
 module quorate.invalid/bolt/tests/bbolt
 
-go 1.25.0
+go 1.27
 
-require go.etcd.io/bbolt v1.5.0
+require go.etcd.io/bbolt v1.5.1
 
-require golang.org/x/sys v0.45.0 // indirect
+require golang.org/x/sys v0.51.0 // indirect
