@@ -99,7 +99,6 @@ Environment:
 ";
 
 /// Prints the error of a task, if there is one, and returns the exit code.
-#[must_use]
 pub fn exit_code(result: Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -367,8 +367,6 @@ fn list(protocol: Option<&str>, json: bool) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     /// A wrapped example could not be pasted.

@@ -245,7 +245,7 @@ fn read_positive(encoded: &[u8], at: &mut usize, tag: u8) -> Result<i64, RecordE
 
 /// The length of a number field, which is left out if the number is 0.
 fn number_len(number: i64) -> usize {
-    let bits = u64::BITS - number.leading_zeros();
+    let bits = number.cast_unsigned().bit_width();
     if number == 0 { 0 } else { 1 + bits.div_ceil(7) as usize }
 }
 

@@ -202,7 +202,6 @@ fn command_line() -> clap::Command {
 }
 
 /// Runs the command line of this process and returns its exit code.
-#[must_use]
 pub fn main() -> ExitCode {
     if std::env::args_os().next().is_some_and(|program| daemon::as_etcd::is_etcd(&program)) {
         return match daemon::as_etcd::read(std::env::args_os()) {

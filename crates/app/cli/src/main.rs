@@ -4,6 +4,9 @@ use std::ffi::{c_int, c_long, c_void};
 use std::io;
 use std::process::ExitCode;
 
+#[cfg(feature = "quick")]
+use test_features as _;
+
 /// The allocator returns freed memory to the system after this time, unless `MIMALLOC_PURGE_DELAY` is set. It is long
 /// enough for the next requests to reuse their buffers, and too short for a member to keep the memory of old memtables.
 const PURGE_DELAY_MS: c_long = 250;

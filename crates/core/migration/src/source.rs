@@ -323,7 +323,7 @@ impl ArrivalLimit {
 
     fn admit(&self, bytes: usize) -> Option<Arriving<'_>> {
         let add = |sum: usize| sum.checked_add(bytes).filter(|&sum| sum <= self.bytes_max);
-        self.arriving_bytes.fetch_update(Relaxed, Relaxed, add).ok()?;
+        self.arriving_bytes.try_update(Relaxed, Relaxed, add).ok()?;
         Some(Arriving { limit: self, bytes })
     }
 }

@@ -120,11 +120,7 @@ impl Drop for Waiter {
 
 impl Answers {
     pub(crate) fn new(bytes: usize) -> Self {
-        Self(RefCell::new(Cache::with_weighter(
-            bytes.div_ceil(8 * ANSWER_BYTES),
-            bytes as u64,
-            AnswerBytes,
-        )))
+        Self(RefCell::new(Cache::with_weighter(bytes as u64, AnswerBytes)))
     }
 
     /// Serves a read.

@@ -94,9 +94,9 @@ fn decode_membership(data: &Bytes) -> Option<MembershipChange> {
     let count = u32::from_le_bytes(data.get(1..STEPS_AT)?.try_into().ok()?);
     let steps_end = STEPS_AT.checked_add(STEP_BYTES.checked_mul(usize::try_from(count).ok()?)?)?;
     let mut steps = Vec::new();
-    for step in data.get(STEPS_AT..steps_end)?.chunks_exact(STEP_BYTES) {
-        let replica = ReplicaId::new(u64::from_le_bytes(step[1..].try_into().ok()?))?;
-        steps.push(match step[0] {
+    for [kind, replica @ ..] in data.get(STEPS_AT..steps_end)?.as_chunks::<STEP_BYTES>().0 {
+        let replica = ReplicaId::new(u64::from_le_bytes(*replica))?;
+        steps.push(match kind {
             0 => MembershipStep::AddVoter(replica),
             1 => MembershipStep::AddLearner(replica),
             2 => MembershipStep::Remove(replica),

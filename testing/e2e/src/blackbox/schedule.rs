@@ -162,7 +162,7 @@ mod tests {
         assert_eq!(steps, required_steps(7, 10.0, Kind::ALL));
         assert_ne!(steps, required_steps(8, 10.0, Kind::ALL));
         assert_eq!(steps.len(), 100);
-        for round in steps.chunks_exact(Kind::ALL.len()) {
+        for round in steps.as_chunks::<{ Kind::ALL.len() }>().0 {
             let mut round = round.to_vec();
             round.sort_unstable();
             assert_eq!(round, Kind::ALL);

@@ -22,6 +22,7 @@ pub fn query(name: &str, kind: TYPE, edns_bytes: Option<u16>) -> Result<Vec<u8>>
         opt_codes: Vec::new(),
         udp_packet_size,
         version: 0,
+        flags: 0,
     });
     Ok(packet.build_bytes_vec()?)
 }

@@ -23,8 +23,8 @@ const OPERATIONS_PER_LIST: usize = 64;
 pub(super) fn filler(bytes: usize, has_zeros: bool, seed: usize) -> Vec<u8> {
     let mut rng = Rng::new(seed as u64, 1);
     let mut filler = vec![0; bytes];
-    for word in filler.chunks_exact_mut(8).filter(|_| !has_zeros) {
-        word.copy_from_slice(&rng.next_u64().to_le_bytes());
+    for word in filler.as_chunks_mut().0.iter_mut().filter(|_| !has_zeros) {
+        *word = rng.next_u64().to_le_bytes();
     }
     filler
 }

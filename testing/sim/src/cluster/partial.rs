@@ -92,8 +92,8 @@ impl Cluster {
                 self.net.block(to, from);
             }
         }
-        let slow = Some(nodes[self.pick(nodes.len())])
-            .filter(|_| self.net.is_whole() || self.net.draw(2) == 0);
+        let candidate = nodes[self.pick(nodes.len())];
+        let slow = (self.net.is_whole() || self.net.draw(2) == 0).then_some(candidate);
         let sync_us = self.plan.profile.election_us * [4, 4, 20][self.pick(3)] / 10;
         slow.and_then(|id| self.hosts.get_mut(&id))
             .into_iter()

@@ -156,7 +156,7 @@ async fn request_token(client: Client, token: Arc<OnceLock<String>>) {
 }
 
 async fn write(client: Client, writer: u64, counts: Arc<Counts>) {
-    for sequence in 0_u64.. {
+    for sequence in 0..u64::MAX {
         let key = format!("demo/{:03}", (sequence * 7 + writer) % KEYS);
         let count = match client.put(Put::new(key, sequence.to_string())).await {
             Ok(_) => &counts.written,

@@ -226,9 +226,10 @@ impl Fence {
         overlaps.sort_unstable_by_key(|positions| positions.start);
         let mut checked_end = 0;
         for positions in overlaps {
-            for at in positions.start.max(checked_end)..positions.end {
-                if !held.contains(&guards.list[at].lock) {
-                    return Err(self.refusal(&guards.list[at]));
+            for guard in guards.list[..positions.end].iter().skip(positions.start.max(checked_end))
+            {
+                if !held.contains(&guard.lock) {
+                    return Err(self.refusal(guard));
                 }
             }
             checked_end = checked_end.max(positions.end);

@@ -78,7 +78,7 @@ impl Tenant {
     /// Counts a stream, unless there are `max` already.
     pub(crate) fn open_stream(self: &Arc<Self>, max: usize) -> Option<StreamSlot> {
         let one_more = |streams| (streams < max).then_some(streams + 1);
-        self.streams.fetch_update(Relaxed, Relaxed, one_more).ok()?;
+        self.streams.try_update(Relaxed, Relaxed, one_more).ok()?;
         Some(StreamSlot(Arc::clone(self)))
     }
 }

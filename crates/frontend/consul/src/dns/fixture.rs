@@ -77,6 +77,7 @@ pub(super) fn query(name: &str, kind: TYPE, edns_bytes: Option<u16>) -> Vec<u8> 
         opt_codes: Vec::new(),
         udp_packet_size,
         version: 0,
+        flags: 0,
     });
     packet.build_bytes_vec().expect("writing to memory cannot fail")
 }

@@ -1,6 +1,6 @@
 //! The fuzz targets of DNS. The crate `fuzz` explains them.
 
-use simple_dns::{Packet, RCODE, SimpleDnsError, TYPE};
+use simple_dns::{Packet, RCODE, TYPE};
 
 use super::fixture::{Fixture, query};
 use super::message::Transport;
@@ -69,7 +69,7 @@ fn check_replies(fixture: &mut Fixture, query: &[u8]) -> Option<RCODE> {
         assert!(reply.bytes.len() <= bytes_max, "a reply is too large for {transport:?}");
         assert_eq!(reply.bytes[..2], query[..2], "a reply has the id of its query");
         let parsed = Packet::parse(&reply.bytes);
-        assert!(matches!(parsed, Ok(_) | Err(SimpleDnsError::InvalidQType(_))), "{parsed:?}");
+        assert!(parsed.is_ok(), "{parsed:?}");
         assert!(fixture.send(&reply.bytes, transport).is_none(), "a reply gets no reply");
         code = Some(reply.code);
     }

@@ -6,8 +6,7 @@ use std::rc::Rc;
 
 use simple_dns::rdata::{CNAME, NS, OPT, RData, SOA, SRV};
 use simple_dns::{
-    CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord,
-    SimpleDnsError, TYPE, header_buffer,
+    CLASS, Name, OPCODE, Packet, PacketFlag, Question, RCODE, ResourceRecord, header_buffer,
 };
 
 use super::names::{self, DOMAIN, SERVER};
@@ -93,8 +92,12 @@ impl<'a> Query<'a> {
             return Err(Some(encode(header, RCODE::FormatError)));
         };
         if edns_bytes.is_some() {
-            *header.opt_mut() =
-                Some(OPT { opt_codes: Vec::new(), udp_packet_size: PLAIN_BYTES_MAX, version: 0 });
+            *header.opt_mut() = Some(OPT {
+                opt_codes: Vec::new(),
+                udp_packet_size: PLAIN_BYTES_MAX,
+                version: 0,
+                flags: 0,
+            });
         }
         let plain = usize::from(PLAIN_BYTES_MAX);
         let (bytes_max, answers_max) = match (transport, edns_bytes) {
@@ -221,22 +224,8 @@ fn parse_question(bytes: &[u8]) -> Option<(Question<'_>, Option<u16>)> {
     {
         return None;
     }
-    let edns_bytes = |packet: &Packet<'_>| packet.opt().map(|opt| opt.udp_packet_size);
-    match Packet::parse(bytes) {
-        Ok(mut packet) => Some((packet.questions.pop()?, edns_bytes(&packet))),
-        // The library refuses types that it does not know, but they need a normal reply (RFC 3597). So it gets a copy with type A.
-        Err(SimpleDnsError::InvalidQType(code)) => {
-            let start =
-                HEADER_BYTES + bytes[HEADER_BYTES..].iter().position(|byte| *byte == 0)? + 1;
-            let rest = bytes[start..].strip_prefix(&code.to_be_bytes())?;
-            let copy = [&bytes[..start], &u16::from(TYPE::A).to_be_bytes(), rest].concat();
-            let mut packet = Packet::parse(&copy).ok()?;
-            let question =
-                Question { qtype: QTYPE::TYPE(TYPE::Unknown(code)), ..packet.questions.pop()? };
-            Some((question.into_owned(), edns_bytes(&packet)))
-        }
-        Err(_) => None,
-    }
+    let mut packet = Packet::parse(bytes).ok()?;
+    Some((packet.questions.pop()?, packet.opt().map(|opt| opt.udp_packet_size)))
 }
 
 fn encode(mut packet: Packet<'_>, code: RCODE) -> Reply {

@@ -181,6 +181,17 @@ fn an_unknown_type_has_no_records() {
 }
 
 #[test]
+fn each_other_operation_is_refused_with_its_own_code() {
+    let mut fixture = Fixture::new();
+    for operation in 1..16 {
+        let mut bytes = query("web.service.consul", A, None);
+        bytes[2] |= operation << 3;
+        let reply = fixture.send(&bytes, Udp).expect("a reply");
+        assert_eq!((reply.code, reply.bytes[2] >> 3 & 15), (RCODE::NotImplemented, operation));
+    }
+}
+
+#[test]
 fn responses_and_invalid_or_excess_queries_are_not_amplified() {
     let mut fixture = with_instances(10);
     let query = query("web.service.consul", SRV, Some(4096));

@@ -199,7 +199,7 @@ impl Comparison {
         let bounds: Vec<_> =
             (first / 2..600).step_by(gap).map(|number| key(number / 200, number % 200)).collect();
         let spans: Vec<_> =
-            bounds.chunks_exact(2).map(|pair| pair[0].clone()..pair[1].clone()).collect();
+            bounds.as_chunks().0.iter().map(|[start, end]| start.clone()..end.clone()).collect();
         let in_spans = |snapshot: &dyn Snapshot| {
             let mut found = Vec::new();
             snapshot

@@ -276,6 +276,7 @@ fn maintenance_of_other_nodes_fails_no_request() {
         let mut waiter = lock(0)?.spawn()?;
         let queue = entries(2)?;
 
+        #[expect(clippy::needless_range_loop, reason = "the body also uses the whole cluster")]
         for at in 0..4 {
             let name = cluster.servers[at].settings.name.clone();
             wait_for("can-stop", TIMEOUT, || run(&own, &format!("node can-stop {name}")).ok())?;
