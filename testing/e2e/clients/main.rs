@@ -27,7 +27,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     client.put("rust/b", "3", Some(PutOptions::new().with_lease(lease))).await?;
     client.lease_revoke(lease).await?;
     let options = WatchOptions::new().with_prefix().with_start_revision(first);
-    let (_watcher, mut events) = client.watch("rust/", Some(options)).await?;
+    let mut events = client.watch("rust/", Some(options)).await?;
     let mut seen = Vec::new();
     while seen.len() < 4 {
         let response = events.message().await?.ok_or("the watch has ended")?;
