@@ -136,8 +136,9 @@ fn crates(name: &str, target: &str) -> Result<Vec<Component>> {
     let linked: BTreeSet<&str> = tree.lines().map(|line| line.trim_end_matches(" (*)")).collect();
     let metadata = ["metadata", "--locked", "--format-version=1", "--filter-platform", target];
     let metadata: Value = serde_json::from_str(&cargo(&metadata).output()?)?;
+    let packages = metadata["packages"].as_array().context("cargo metadata: no packages")?;
     let mut found = Vec::new();
-    for package in metadata["packages"].as_array().context("cargo metadata: no packages")? {
+    for package in packages {
         let text = |key: &str| {
             package[key].as_str().with_context(|| format!("{}: no {key}", package["id"]))
         };
@@ -145,20 +146,36 @@ fn crates(name: &str, target: &str) -> Result<Vec<Component>> {
         let version = text("version")?;
         // The line of one of our own crates ends with its path, so it differs.
         if linked.contains(format!("{name} v{version}").as_str()) {
-            let directory = Path::new(text("manifest_path")?).with_file_name("");
             found.push(Component {
                 name: name.to_owned(),
                 version: version.to_owned(),
                 // Old crates separate the choices with a slash.
                 license: text("license")?.replace(" / ", "/").replace('/', " OR "),
                 purl: format!("pkg:cargo/{name}@{}", version.replace('+', "%2B")),
-                files: license_files(&directory)?,
+                files: terms_of(package, packages)?,
             });
         }
     }
     let expected = linked.iter().filter(|line| !line.ends_with(')')).count();
     ensure!(found.len() == expected, "cargo metadata has {} of {expected} crates", found.len());
     Ok(found)
+}
+
+/// The files with the terms of a crate. If it has none, they are those of a crate with the same repository and license.
+fn terms_of(package: &Value, all: &[Value]) -> Result<Vec<PathBuf>> {
+    let is_sibling = |other: &&Value| {
+        ["repository", "license"]
+            .iter()
+            .all(|key| package[key].is_string() && package[key] == other[key])
+    };
+    for candidate in std::iter::once(package).chain(all.iter().filter(is_sibling)) {
+        let manifest = candidate["manifest_path"].as_str().context("a crate has no manifest")?;
+        let files = license_files(&Path::new(manifest).with_file_name(""))?;
+        if !files.is_empty() {
+            return Ok(files);
+        }
+    }
+    Ok(Vec::new())
 }
 
 /// Searches all subdirectories, too, because a crate may contain a library in C.
@@ -239,6 +256,21 @@ mod tests {
         let page = notices("MIT", &["LICENSE", "lib/raft/LICENSE"]).licenses().unwrap();
         assert_eq!(page.matches("END OF TERMS AND CONDITIONS").count(), 1);
         assert!(page.contains("=\none 1.0.0\ntwo 1.0.0\n="), "{page}");
+    }
+
+    #[test]
+    fn a_crate_without_a_text_has_that_of_its_repository() {
+        let package = |directory: &str, repository: Option<&str>, license: &str| {
+            let manifest = root().join(directory).join("Cargo.toml");
+            json!({ "manifest_path": manifest, "repository": repository, "license": license })
+        };
+        let all = [package("lib/raft", Some("a"), "MIT"), package("lib/net", None, "MIT")];
+        let terms =
+            |repository, license| terms_of(&package("xtask", repository, license), &all).unwrap();
+        assert_eq!(terms(Some("a"), "MIT"), [root().join("lib/raft/LICENSE")]);
+        assert!(terms(Some("a"), "ISC").is_empty());
+        assert!(terms(Some("b"), "MIT").is_empty());
+        assert!(terms(None, "MIT").is_empty());
     }
 
     #[test]
