@@ -4,8 +4,11 @@ import { readFileSync } from 'node:fs';
 import { Etcd3 } from 'etcd3';
 
 const [endpoint, ca, certificate, key] = process.argv.slice(3);
+// The client repeats a connection that fails for ever, and reports nothing.
+setTimeout(() => assert.fail('no result after five minutes'), 300_000);
 const client = new Etcd3({
-  hosts: `https://${endpoint}`,
+  // gRPC passes the host to TLS as the name of the server, and Node.js 26 refuses an IP address there.
+  hosts: `https://${endpoint.replace('127.0.0.1', 'localhost')}`,
   auth: { username: 'app', password: 'secret' },
   credentials: {
     rootCertificate: readFileSync(ca),
