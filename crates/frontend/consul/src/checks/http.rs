@@ -44,7 +44,9 @@ impl Request {
         for (name, values) in &probe.headers {
             let name = HeaderName::try_from(name).map_err(Failure::critical)?;
             for value in values {
-                headers.append(&name, HeaderValue::try_from(value).map_err(Failure::critical)?);
+                // The conversion from a string accepts only ASCII. Consul sends other text as it is.
+                let value = HeaderValue::from_bytes(value.as_bytes()).map_err(Failure::critical)?;
+                headers.append(&name, value);
             }
         }
         // With a wrong length, the body would be further requests.
@@ -193,6 +195,16 @@ pub(super) async fn check(dialer: &Dialer<'_>, output_bytes_max: usize) -> Outco
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_header_may_have_any_text_but_no_line_break() {
+        let with = |value: &str| {
+            let headers = [("X-Site".to_owned(), vec![value.to_owned()])].into();
+            Request::new(&Probe { target: "http://a/".into(), headers, ..Probe::default() }).ok()
+        };
+        assert_eq!(with("Zürich").unwrap().headers["x-site"].as_bytes(), "Zürich".as_bytes());
+        assert!(with("a\r\nHost: b").is_none());
+    }
 
     #[test]
     fn credentials_do_not_follow_a_redirect_to_another_host() {
