@@ -115,10 +115,35 @@ pub(super) fn verify(jwt: &Jwt, token: &str) -> Option<Claims> {
         Keys::Common { method, public, .. } => (*method, public),
         Keys::Es512 { public, .. } => return es512::verify(public, token),
     };
+    signatures::install();
+    // `decode` parses the header before it checks the signature, and a stranger could send one that takes megabytes as a tree.
+    let (signed, signature) = token.rsplit_once('.')?;
+    if !jsonwebtoken::crypto::verify(signature, signed.as_bytes(), public, method).ok()? {
+        return None;
+    }
     let mut rules = Validation::new(method);
     rules.required_spec_claims.clear();
     rules.validate_exp = false;
     rules.validate_aud = false;
-    signatures::install();
     jsonwebtoken::decode(token, public, &rules).ok().map(|token| token.claims)
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::Engine as _;
+    use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+
+    use super::*;
+
+    #[test]
+    fn the_header_of_a_forged_token_is_not_parsed() {
+        let jwt = Jwt::of_secret(&[7; 32]).unwrap();
+        let token = sign(&jwt, Audience::DEFAULT, "alice", 1, u64::MAX, None).unwrap();
+        assert_eq!(verify(&jwt, &token).unwrap().username, "alice");
+        let header = format!(r#"{{"alg":"HS256","a":[{}0]}}"#, r#"{"":0},"#.repeat(6_000));
+        let forged = format!("{}.{}", BASE64.encode(header), token.split_once('.').unwrap().1);
+        let (claims, usage) = bounded::measure(|| verify(&jwt, &forged));
+        assert!(claims.is_none());
+        assert!(usage.peak_bytes < 1024, "{} bytes", usage.peak_bytes);
+    }
 }
