@@ -8,7 +8,6 @@
 
 use std::cell::RefCell;
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, Write};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -24,12 +23,8 @@ use tokio::time::Instant;
 
 use crate::caller::{Caller, error_of};
 use crate::datacenter::Datacenter;
+use crate::encoding::{Size, encode};
 use crate::subscriptions::Subscription;
-
-/// An answer that processes up to `SMALL_WORK_BYTES` is encoded at once. Up to `LARGE_WORK_BYTES`, it takes turns with the other answers of
-/// its keyspace. Larger ones wait for their memory, and are encoded on another thread.
-const SMALL_WORK_BYTES: usize = 8 << 10;
-const LARGE_WORK_BYTES: usize = 2 << 20;
 
 /// A larger answer waits for its memory. Otherwise thousands of readers that wake together would lose their connections.
 pub(crate) const UNRESERVED_BYTES_MAX: usize = 64 << 10;
@@ -290,64 +285,4 @@ async fn reserve(
         answer.body = Some(reserved.map_err(|failure| error_of(&failure))?);
     }
     Ok(answer)
-}
-
-/// A buffer that refuses to exceed a size.
-struct Bounded {
-    bytes: Vec<u8>,
-    max: usize,
-}
-
-impl Write for Bounded {
-    fn write(&mut self, more: &[u8]) -> io::Result<usize> {
-        if self.bytes.len() + more.len() > self.max {
-            return Err(io::ErrorKind::FileTooLarge.into());
-        }
-        self.bytes.write(more)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// The estimated cost of encoding a body.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Size {
-    pub(crate) data_bytes: usize,
-    /// The time for a filter, as the bytes that could be encoded in this time. A filter needs no memory.
-    pub(crate) filter_time_bytes: usize,
-}
-
-/// Encodes a body without holding up other keyspaces. A large one waits for its memory first, and the caller keeps its turns meanwhile.
-/// That bounds the number of reads of a keyspace that hold their data while they wait.
-pub(crate) async fn encode(
-    caller: &Caller<'_>,
-    client: &Client,
-    Size { data_bytes, filter_time_bytes }: Size,
-    write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
-) -> Result<Bytes, Error> {
-    caller.consul.metrics.encoded_answers.inc();
-    let max = caller.limits().answer_bytes_max;
-    // A buffer that grows would leave all its smaller sizes with the allocator. Values are a third larger in base64.
-    let capacity = max.min(data_bytes / 3 * 4);
-    let work_bytes = data_bytes + filter_time_bytes;
-    let work = move || {
-        let mut out = Bounded { bytes: Vec::with_capacity(capacity), max };
-        write(&mut out)
-            .map_err(|_| Error::over_limit("the size of the answer", "answer_bytes_max", max))?;
-        Ok(Bytes::from(out.bytes.into_boxed_slice()))
-    };
-    if work_bytes <= SMALL_WORK_BYTES {
-        work()
-    } else if work_bytes <= LARGE_WORK_BYTES {
-        caller.datacenter()?.pace.run(work).await
-    } else {
-        caller
-            .consul
-            .api
-            .encode_large(&client.account, capacity, work)
-            .await
-            .map_err(|failure| error_of(&failure))?
-    }
 }

@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 
 use crate::caller::{Caller, PATIENCE, error_of, no_path};
 use crate::datacenters::keyspace_named;
-use crate::{Consul, answers};
+use crate::{Consul, answers, encoding};
 
 /// The only header of Consul's own that the frontend reads.
 pub const REQUEST_HEADER: &str = "x-consul-token";
@@ -399,8 +399,8 @@ async fn transact(
         entries().map(|entry| size_of_val(entry) + entry.key.len() + entry.value.len()).sum();
     let body = async {
         let write = move |out: &mut dyn Write| query::write_outcome(&outcome, is_read, out);
-        let size = answers::Size { data_bytes, filter_time_bytes: 0 };
-        let body = answers::encode(caller, client, size, write).await?;
+        let size = encoding::Size { data_bytes, filter_time_bytes: 0 };
+        let body = encoding::encode(caller, client, size, write).await?;
         if body.len() <= answers::UNRESERVED_BYTES_MAX {
             return Ok(body);
         }
@@ -441,8 +441,8 @@ async fn renew_session(
     let session = sessions::renew(caller, id).await?;
     // The node that has created the session may be gone, and some node must release its locks.
     caller.datacenter()?;
-    let body = answers::encode(caller, client, answers::Size::default(), move |out| {
-        query::write_sessions(&[session], out)
+    let body = encoding::encode(caller, client, encoding::Size::default(), move |out| {
+        query::write_sessions(std::slice::from_ref(&session), out)
     });
     Ok(json_response(body.await?))
 }

@@ -16,6 +16,7 @@
 //! - `datacenters` has the open keyspaces. Each `datacenter` keeps a `mirror` of its services and sessions.
 //! - `dns` answers from the mirrors of published keyspaces, without a login.
 //! - `answers` serves reads, and encodes each answer once for all its readers. `subscriptions` wakes the blocking ones.
+//! - `encoding` bounds the memory and the time of an answer while it is encoded.
 //! - `checks` sends the requests of active health checks.
 //! - `pace` shares the thread between keyspaces. `quorum` lets calls fail at once on a node that is cut off.
 //!
@@ -31,6 +32,7 @@ mod checks;
 mod datacenter;
 mod datacenters;
 mod dns;
+mod encoding;
 mod metrics;
 mod mirror;
 mod pace;

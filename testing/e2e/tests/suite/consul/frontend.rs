@@ -397,6 +397,18 @@ fn the_limit_of_a_list_concerns_its_answer_and_the_status_warns_at_half_of_it() 
 }
 
 /// Spring depends on this.
+/// JSON needs six bytes for each byte of these keys, so the answer outgrows its estimate.
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_list_of_escaped_keys_is_complete() -> Result<()> {
+    let site = Site::start(1, &[])?;
+    let mut client = site.client(0);
+    let keys = || (100..400).map(|number| format!("a/{number}{}", "\u{1}".repeat(2_000)));
+    put_all(&mut client, keys())?;
+    ensure!(client.read("kv/a/?keys")? == keys().collect::<Value>(), "the keys differ");
+    Ok(())
+}
+
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn only_an_empty_list_wakes_for_any_entry() -> Result<()> {
