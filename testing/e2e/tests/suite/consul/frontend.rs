@@ -403,7 +403,7 @@ fn the_limit_of_a_list_concerns_its_answer_and_the_status_warns_at_half_of_it() 
 fn a_list_of_escaped_keys_is_complete() -> Result<()> {
     let site = Site::start(1, &[])?;
     let mut client = site.client(0);
-    let keys = || (100..400).map(|number| format!("a/{number}{}", "\u{1}".repeat(2_000)));
+    let keys = || (100..700).map(|number| format!("a/{number}{}", "\u{1}".repeat(1_000)));
     put_all(&mut client, keys())?;
     ensure!(client.read("kv/a/?keys")? == keys().collect::<Value>(), "the keys differ");
     Ok(())
