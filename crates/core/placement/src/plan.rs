@@ -470,7 +470,7 @@ impl<'a> Planner<'a> {
         }
         let is_surplus = count > range.rules.target();
         let new = self.best_node(range, Some(old.node), |_| !is_surplus).map(|(_, node)| node);
-        let new = new.or_else(|| self.drained_survivor(range));
+        let new = new.or_else(|| self.leaving_survivor(range));
         // The only candidate may have a corrupt replica, which it cannot erase while the range wants a removed node.
         let is_final = self.node(old.node).is_none()
             || (reason == Reason::NodeLeaves && !self.expects_new_node(range));
@@ -479,16 +479,16 @@ impl<'a> Planner<'a> {
         (new.is_some() || may_shrink).then(|| changed(range, Some(old.node), new, reason))
     }
 
-    /// Returns a draining node that should keep its leaving replica. Such a node usually receives no replicas. But if a recovery has
-    /// removed the nodes of all wanted replicas, the move could never end.
-    fn drained_survivor(&self, range: &Range) -> Option<&'a Node> {
+    /// Returns a node that should keep its leaving replica, although it drains, is full, or violates a constraint. Such a node usually
+    /// receives no replicas. But if a recovery has removed the nodes of all wanted replicas, the move could never end.
+    fn leaving_survivor(&self, range: &Range) -> Option<&'a Node> {
         if !self.wanted_nodes(range).is_empty() {
             return None;
         }
         let intact = range.placement.with(ReplicaState::Leaving).filter(|one| !one.is_corrupt);
-        intact.filter_map(|one| self.node(one.node)).find(|node| {
-            node.duty == Duty::Draining && node.is_up() && range.rules.allow(&node.locality)
-        })
+        intact
+            .filter_map(|one| self.node(one.node))
+            .find(|node| node.duty != Duty::Leaving && node.is_up())
     }
 
     /// Plans a change for goals 2 to 4 of the module's list. Plans none while a node of the range is unavailable.

@@ -158,14 +158,27 @@ fn a_recovered_range_continues_from_a_leaving_replica() {
 }
 
 #[test]
-fn a_recovered_range_continues_on_a_drained_node() {
-    let mut model = Model::plain(3, 1);
-    model.nodes = vec![Node { duty: Duty::Draining, ..node(1, "") }];
-    model.ranges[0].placement.remove(1);
-    model.ranges[0].placement.add(4);
-    while !plan(&model.nodes, &mut model.ranges).is_empty() {}
-    let wanted = model.ranges[0].placement.wanted().map(|replica| replica.node);
-    assert_eq!(wanted.collect::<Vec<_>>(), [1]);
+fn a_recovered_range_continues_on_the_node_that_it_was_leaving() {
+    let allowed = node(1, "zone=b");
+    for survivor in [
+        Node { duty: Duty::Draining, ..allowed.clone() },
+        Node { disk: Disk::Full, ..allowed },
+        node(1, "zone=a"),
+    ] {
+        let mut model = Model::plain(3, 1);
+        model.nodes = vec![survivor];
+        model.ranges[0].rules.constraints = texts("zone!=a");
+        model.ranges[0].placement.remove(1);
+        model.ranges[0].placement.add(4);
+        assert!((0..10).any(|_| plan(&model.nodes, &mut model.ranges).is_empty()));
+        let wanted = model.ranges[0].placement.wanted().map(|replica| replica.node);
+        assert_eq!(wanted.collect::<Vec<_>>(), [1], "{:?}", model.nodes);
+        model.rest();
+        model.nodes.extend((5..8).map(|id| node(id, "zone=b")));
+        model.rest();
+        assert_eq!(model.ranges[0].placement.wanted().count(), 3);
+        assert!(model.nodes[0].locality != ["zone=a"] || model.replicas(1) == 0);
+    }
 }
 
 #[test]
