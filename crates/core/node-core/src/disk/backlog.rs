@@ -534,6 +534,8 @@ impl<E: Engine> Shard<E> {
             turn.truncate_log(now)?;
         }
         self.free_with_files(retired);
+        // The flushed memtables have just stopped counting as new data, but a check may still keep them.
+        self.limit_pinned_by_checks();
         Ok(())
     }
 

@@ -326,6 +326,24 @@ impl<E: Engine> Shard<E> {
         Ok(())
     }
 
+    /// This shard's limit for the flushed memtables that waiting checks pin. Long evaluations may pin as much.
+    fn pinned_bytes_max(&self) -> usize {
+        let config = &self.shared.config;
+        config.memtable_flushes.memtable_bytes_max / 4 / config.settings.shards.get()
+    }
+
+    /// Counts the flushed memtables that corruption checks pin, and gives up the waiting checks that exceed the limit.
+    pub(crate) fn limit_pinned_by_checks(&mut self) {
+        let given_up = self.shared.checks.limit_pinned(self.pinned_bytes_max());
+        if !given_up.is_empty() {
+            tracing::info!(
+                checks = given_up.len(),
+                "leaving out corruption checks that keep too much memory while they wait"
+            );
+            self.free_with_files(given_up);
+        }
+    }
+
     /// Restarts the long evaluations that would let those of all ranges pin more than `bytes_max` of flushed memtables.
     fn limit_pinned_by_evaluations(
         &mut self,
@@ -400,19 +418,9 @@ impl<E: Engine> Shard<E> {
             self.limit_protected_history(now, range).map_err(state_error)?;
         }
         self.change_placements(now, reports);
-        let config = &self.shared.config;
-        let pinned_bytes_max =
-            config.memtable_flushes.memtable_bytes_max / 4 / config.settings.shards.get();
-        self.limit_pinned_by_evaluations(now, &visited, pinned_bytes_max)?;
+        self.limit_pinned_by_evaluations(now, &visited, self.pinned_bytes_max())?;
         self.jobs.visited = visited.get(RANGES_AT_ONCE - 1).copied();
-        let given_up = self.shared.checks.limit_pinned(pinned_bytes_max);
-        if !given_up.is_empty() {
-            tracing::info!(
-                checks = given_up.len(),
-                "leaving out corruption checks that keep too much memory while they wait"
-            );
-            self.free_with_files(given_up);
-        }
+        self.limit_pinned_by_checks();
         for range in due.into_iter().take(self.shared.checks.free_places(now)) {
             self.ask(now, range, Request::BeginCheck(unix_time_s));
         }
