@@ -3,10 +3,11 @@
 //! A node only dies of an amplification if the plan happens to be large enough. But the difference shows much earlier.
 
 use std::collections::VecDeque;
+use std::fmt::{self, Display, Formatter};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 
@@ -36,13 +37,41 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// highest charge.
 const SAMPLES: usize = 6;
 
+/// A failure shows so many samples. The earlier ones tell which charge has ended.
+const SAMPLES_SHOWN: usize = 20;
+
 /// The worst that a node has shown.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct Worst {
     real_mib: f64,
     /// The real memory, less twice the charges.
     uncharged_mib: f64,
+    /// The samples that have led to it.
+    uncharged_samples: VecDeque<Sample>,
     step_seconds: f64,
+}
+
+/// The memory of a node at one moment.
+#[derive(Clone, Copy)]
+struct Sample {
+    /// The time since the attack began.
+    at: Duration,
+    real_mib: f64,
+    /// In the order of [`CHARGES`].
+    charges_mib: [f64; CHARGES.len()],
+}
+
+impl Sample {
+    fn charged_mib(&self) -> f64 {
+        self.charges_mib.iter().sum()
+    }
+}
+
+impl Display for Sample {
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        let Self { at, real_mib, charges_mib } = self;
+        write!(out, "after {at:.1?}: {real_mib:.0} MiB, with the charges {charges_mib:.0?}")
+    }
 }
 
 /// One thread for each node.
@@ -72,10 +101,14 @@ impl Auditor {
         let uncharged_mib = most(|one| one.uncharged_mib);
         let step_seconds = most(|one| one.step_seconds);
         ensure!(real_mib > 0.0, "the auditor has no sample");
-        ensure!(
-            uncharged_mib <= UNCHARGED_MIB_MAX,
-            "a node has held {uncharged_mib:.0} MiB more than twice its charges"
-        );
+        for Worst { uncharged_mib, uncharged_samples, .. } in &all {
+            let samples: Vec<_> = uncharged_samples.iter().map(Sample::to_string).collect();
+            ensure!(
+                *uncharged_mib <= UNCHARGED_MIB_MAX,
+                "a node has held {uncharged_mib:.0} MiB more than twice its charges, {CHARGES:?}\n{}",
+                samples.join("\n")
+            );
+        }
         ensure!(real_mib * MIB <= MEMORY_BYTES as f64, "a node has held {real_mib:.0} MiB");
         ensure!(
             step_seconds <= STEP_SECONDS_MAX,
@@ -96,22 +129,28 @@ fn values(text: &str, name: &str) -> impl Iterator<Item = f64> {
 fn observe(pid: u32, port: u16, must_stop: &AtomicBool) -> Worst {
     let mut worst = Worst::default();
     let mut recent = VecDeque::new();
+    let began = Instant::now();
     while !must_stop.load(SeqCst) {
         std::thread::sleep(INTERVAL);
         // The testbed reports a node that has stopped, or that does not answer.
         let Ok(page) = http_get(port, "/metrics", super::CALL_TIMEOUT) else { continue };
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         let real_mib = values(&status, "RssAnon:").sum::<f64>() / 1024.0;
-        let charged_mib = CHARGES.iter().flat_map(|name| values(&page, name)).sum::<f64>() / MIB;
+        let charges_mib = CHARGES.map(|name| values(&page, name).sum::<f64>() / MIB);
         worst.real_mib = worst.real_mib.max(real_mib);
         worst.step_seconds =
             values(&page, "quorate_longest_step_seconds{").fold(worst.step_seconds, f64::max);
-        recent.push_back((real_mib, charged_mib));
-        if recent.len() == SAMPLES {
-            let real_mib = recent.iter().map(|sample| sample.0).fold(f64::MAX, f64::min);
-            let charged_mib = recent.iter().map(|sample| sample.1).fold(0.0, f64::max);
-            worst.uncharged_mib = worst.uncharged_mib.max(real_mib - 2.0 * charged_mib);
+        recent.push_back(Sample { at: began.elapsed(), real_mib, charges_mib });
+        if recent.len() > SAMPLES_SHOWN {
             recent.pop_front();
+        }
+        let Some(first) = recent.len().checked_sub(SAMPLES) else { continue };
+        let real_mib = recent.range(first..).map(|one| one.real_mib).fold(f64::MAX, f64::min);
+        let charged_mib = recent.range(first..).map(Sample::charged_mib).fold(0.0, f64::max);
+        let uncharged_mib = real_mib - 2.0 * charged_mib;
+        if uncharged_mib > worst.uncharged_mib {
+            worst.uncharged_mib = uncharged_mib;
+            worst.uncharged_samples.clone_from(&recent);
         }
     }
     worst
