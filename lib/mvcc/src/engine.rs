@@ -250,7 +250,8 @@ pub trait Engine: Send + Sync + 'static {
         0
     }
 
-    /// Frees the disk space that only dropped snapshots have used. Writes and LSM compactions do this, too.
+    /// Frees the disk space that only dropped snapshots have used. Writes and LSM compactions do this, too. If another thread is
+    /// already in this function, the engine may leave the work to it, and return at once.
     fn free_unused(&self) {}
 
     /// A thread that prepares a write calls this between small pieces of work. The engine may slow it down here.

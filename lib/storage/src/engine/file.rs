@@ -10,6 +10,7 @@ use vfs::{DiskFile, FileHeader, HeaderError};
 
 use super::block::{self, Address, Entry, Node, Sizes, Stored, ValuePlace};
 use super::packer::Dictionary;
+use super::unused::UnusedFiles;
 use super::{Result, lock};
 
 /// The beginning of each sorted file.
@@ -73,15 +74,14 @@ pub(super) struct FileResources {
     cache: quick_cache::sync::Cache<CacheKey, Block, ByMemory>,
     /// The first corruption that a read has found.
     pub corruption: OnceLock<String>,
-    /// Files that no snapshot uses any more. Closing a deleted file takes long, so readers leave it to the writer.
-    pub unused: Mutex<Vec<Arc<dyn DiskFile>>>,
+    pub unused: UnusedFiles,
 }
 
 impl FileResources {
     pub(super) fn new(cache_bytes: usize) -> FileResources {
         let blocks = cache_bytes / TYPICAL_BLOCK_BYTES + 1;
         let cache = quick_cache::sync::Cache::with_weighter(blocks, cache_bytes as u64, ByMemory);
-        FileResources { cache, corruption: OnceLock::new(), unused: Mutex::default() }
+        FileResources { cache, corruption: OnceLock::new(), unused: UnusedFiles::default() }
     }
 }
 
@@ -127,7 +127,7 @@ impl Drop for SortedFile {
         } else {
             cache.retain(|key, _| !matches!(key, CacheKey::Block(file, _) if *file == self.number));
         }
-        lock(&self.shared.unused).push(Arc::clone(&self.file));
+        self.shared.unused.push(Arc::clone(&self.file));
     }
 }
 

@@ -58,6 +58,7 @@ mod pins;
 mod plan;
 mod run;
 mod snapshot;
+mod unused;
 
 #[cfg(test)]
 mod tests;
@@ -279,7 +280,7 @@ impl<D: Disk> LsmEngine<D> {
                 after_step();
             }
         }
-        self.free_unused();
+        self.shared.unused.free(&*self.options.pacer);
         Ok(())
     }
 
@@ -311,7 +312,7 @@ impl<D: Disk> LsmEngine<D> {
         work: impl FnOnce(&mut Edit<'_>) -> Result<T>,
     ) -> Result<T> {
         assert!(writer.failed.is_none(), "no change follows a failed one");
-        self.free_unused();
+        self.shared.unused.free(&*self.options.pacer);
         let old = self.current().0;
         let mut edit = Edit {
             tables: old.tables.clone(),
@@ -342,7 +343,7 @@ impl<D: Disk> LsmEngine<D> {
             Err(EngineError::Io(error)) if is_full(&error) => {
                 drop(edit.tables);
                 self.delete_unused(created.collect())?;
-                self.free_unused();
+                self.shared.unused.free(&*self.options.pacer);
                 Err(EngineError::Full { free_bytes: self.disk.free_bytes(&self.dir)? })
             }
             Err(error) => Err(error),
@@ -452,7 +453,7 @@ impl<D: Disk> Engine for LsmEngine<D> {
 
     fn write_with(&self, spans: &[Replace], fill: Fill<'_>) -> Result<()> {
         self.run_overdue_lsm_compactions()?;
-        self.free_unused();
+        self.shared.unused.free(&*self.options.pacer);
         let mut writer = self.writer()?;
         let bytes = || edit::value_bytes(&self.current().0.tables, fill);
         if let Some((refused, before)) = writer.refused
@@ -491,13 +492,13 @@ impl<D: Disk> Engine for LsmEngine<D> {
         let lsm_compactions = lock(&self.lsm_compactions).clone();
         let is_due = |table| plan::next(&version, table, &lsm_compactions, policy).is_some();
         lsm_compactions.iter().any(|lsm_compaction| !lsm_compaction.waits(&version, policy))
-            || !lock(&self.shared.unused).is_empty()
+            || !self.shared.unused.is_empty()
             || lock(&version.deleted).is_some()
             || Table::ALL.into_iter().any(is_due)
     }
 
     fn run_lsm_compaction(&self, mode: LsmCompactionMode) -> Result<()> {
-        self.free_unused();
+        self.shared.unused.free(&*self.options.pacer);
         self.advance_lsm_compaction(&Table::ALL, mode)
     }
 
@@ -517,9 +518,7 @@ impl<D: Disk> Engine for LsmEngine<D> {
     }
 
     fn free_unused(&self) {
-        for file in std::iter::from_fn(|| lock(&self.shared.unused).pop()) {
-            crate::pacer::free_gradually(&*file, &*self.options.pacer);
-        }
+        self.shared.unused.free_unless_busy(&*self.options.pacer);
     }
 
     fn pause(&self) {

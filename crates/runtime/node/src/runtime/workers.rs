@@ -25,8 +25,8 @@ use crate::metrics::{Metrics, timed};
 /// The number of threads for each kind of a range's tasks: one for each processor core, within these bounds.
 const THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 
-/// Tasks without a range leave one of these threads idle. So two run at a time, and a memtable need not wait for one task that deletes
-/// files. If both do, it waits at most until the next memtable flush, which deletes the remaining files first.
+/// Tasks without a range leave one of these threads idle. So two run at a time. The engine lets only one of them delete files, so a
+/// memtable never waits for that.
 const FREE_THREADS: usize = 3;
 
 /// The queues of the threads. The threads end when this value is dropped.
