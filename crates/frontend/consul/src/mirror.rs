@@ -24,9 +24,6 @@ use crate::caller::error_of;
 use crate::pace::Pace;
 use crate::subscriptions::{Subscription, Subscriptions};
 
-/// The keys that one request loads.
-const PAGE_LEN: i64 = 128;
-
 /// A watch that is behind ignores a request for its progress. The mirror resends it, and doubles the delay each time.
 const PROGRESS_BACKOFF: Backoff =
     Backoff::doubling(Duration::from_millis(2), Duration::from_millis(250));
@@ -136,10 +133,11 @@ impl Mirror {
     pub(crate) async fn load(&self, consul: &Consul, keyspace: &Dispatcher) -> Result<(), Error> {
         for prefix in layout::OF_STATE {
             let all = Consistency::Stale.range(Span::prefix(prefix));
-            let mut request =
-                pb::RangeRequest { revision: self.revision(), limit: PAGE_LEN, ..all };
+            let mut request = pb::RangeRequest { revision: self.revision(), ..all };
             loop {
-                let page = keyspace.range(&request).await.map_err(|failure| error_of(&failure))?;
+                // etcd's API can write values that are far larger than any record.
+                let page =
+                    keyspace.range_page(&request).await.map_err(|failure| error_of(&failure))?;
                 for stored in &page.kvs {
                     self.pace
                         .run(|| self.state.borrow_mut().load(consul.node().now(), stored))

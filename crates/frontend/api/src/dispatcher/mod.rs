@@ -114,6 +114,26 @@ impl Dispatcher {
         self.unary(Call::Range, request).await
     }
 
+    /// Reads the first keys of a range, in their order: about [`keyspace::Limits::stream_chunk_bytes`], and at least one key. `more` says
+    /// that further keys may follow. A limit in the request would only bound the number of keys, whose values may be large.
+    pub async fn range_page(
+        &self,
+        request: &pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, Failure> {
+        let mut parts = self.stream(Call::RangeStream, request);
+        loop {
+            let part: pb::RangeStreamResponse = self.next_in_time(&mut parts).await?;
+            let page = part.range_response.unwrap_or_default();
+            // Only the last part has a header.
+            if page.header.is_some() {
+                return Ok(page);
+            }
+            if !page.kvs.is_empty() {
+                return Ok(pb::RangeResponse { more: true, ..page });
+            }
+        }
+    }
+
     /// Reads keys. Also returns an upper bound for their staleness, if the options [allow any](CallOptions::staleness_max).
     pub async fn range_with_staleness(
         &self,
@@ -195,11 +215,7 @@ impl Dispatcher {
         &self,
         request: &pb::LeaseKeepAliveRequest,
     ) -> Result<pb::LeaseKeepAliveResponse, Failure> {
-        let mut responses = self.stream(Call::LeaseKeepAlive, request);
-        // The API leaves the timeout of a stream to its client.
-        let timeout = self.options.timeout.unwrap_or(Duration::MAX);
-        let renewed = tokio::time::timeout(timeout, responses.next()).await;
-        renewed.unwrap_or_else(|_| Err(Failure::deadline_exceeded()))
+        self.next_in_time(&mut self.stream(Call::LeaseKeepAlive, request)).await
     }
 
     /// Begins a watch. It continues at another node if its replica moves or fails. The timeout of the options does not apply.
@@ -259,6 +275,16 @@ impl Dispatcher {
 
     fn stream(&self, call: Call, request: &impl Message) -> Responses {
         Responses::start(self, self.begin(call), OneRequest::new(self, request))
+    }
+
+    /// The API leaves the timeout of a stream to its client.
+    async fn next_in_time<A: Message + Default + 'static>(
+        &self,
+        responses: &mut Responses,
+    ) -> Result<A, Failure> {
+        let timeout = self.options.timeout.unwrap_or(Duration::MAX);
+        let response = tokio::time::timeout(timeout, responses.next()).await;
+        response.unwrap_or_else(|_| Err(Failure::deadline_exceeded()))
     }
 }
 

@@ -109,6 +109,32 @@ async fn check_all_calls(dispatcher: &Dispatcher) {
     dispatcher.compact(&pb::CompactionRequest { revision, physical: false }).await.unwrap();
     let old = pb::RangeRequest { revision: revision - 1, ..all() };
     assert_eq!(dispatcher.range(&old).await, Err(Error::Compacted.into()));
+    assert_eq!(dispatcher.range_page(&old).await, Err(Error::Compacted.into()));
+    check_pages(dispatcher).await;
+}
+
+/// Writes keys on both sides of `n`, reads them in pages, and deletes them.
+async fn check_pages(dispatcher: &Dispatcher) {
+    const KEYS: [&str; 7] = ["a", "b", "c", "d", "x", "y", "z"];
+    for key in KEYS {
+        dispatcher.put(&put(key, 600_000)).await.unwrap();
+    }
+    let mut request = all();
+    let mut keys = Vec::new();
+    loop {
+        let page = dispatcher.range_page(&request).await.unwrap();
+        assert!(page.kvs.len() <= 3, "a page of about 1 MiB has {} keys", page.kvs.len());
+        keys.extend(page.kvs.into_iter().map(|kv| kv.key));
+        if !page.more {
+            break;
+        }
+        request.key = [&keys.last().unwrap()[..], &[0]].concat().into();
+    }
+    assert_eq!(keys, KEYS);
+    let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "zz".into(), prev_kv: false };
+    dispatcher.delete(&delete).await.unwrap();
+    let empty = dispatcher.range_page(&all()).await.unwrap();
+    assert!(empty.kvs.is_empty() && !empty.more);
 }
 
 /// Enables authentication, with a user `alice` that may use only the key `a`.
