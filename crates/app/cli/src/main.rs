@@ -26,6 +26,8 @@ fn main() -> ExitCode {
             libmimalloc_sys::mi_option_purge_delay,
             PURGE_DELAY_MS,
         );
+        // The allocator multiplies the delay by this factor, whose default has changed between its versions.
+        libmimalloc_sys::mi_option_set_default(libmimalloc_sys::mi_option_arena_purge_mult, 1);
         libmimalloc_sys::mi_register_error(Some(on_allocator_error), std::ptr::null_mut());
     }
     cli::main()
