@@ -12,10 +12,7 @@ use proto::etcdserverpb as pb;
 use proto::mvccpb::KeyValue;
 
 use crate::ops::{self, Span};
-use crate::{Consistency, Error, Host, Limits, State, layout};
-
-/// The keys that one request reads.
-const PAGE_LEN: i64 = 2048;
+use crate::{Consistency, Error, Host, Limits, State, authorize, layout};
 
 /// How often a list may begin.
 const LIST_ATTEMPTS_MAX: usize = 5;
@@ -31,14 +28,17 @@ async fn scan(
     consistency: Consistency,
     mut visit: impl FnMut(&str, i64) -> Result<(), Error>,
 ) -> Result<i64, Error> {
-    let all = consistency.range(Span::prefix(layout::entry(prefix)));
-    let mut request = pb::RangeRequest { keys_only: true, limit: PAGE_LEN, ..all };
+    let span = || Span::prefix(layout::entry(prefix));
+    let mut request = pb::RangeRequest { keys_only: true, ..consistency.range(span()) };
+    let mut page = host.page(request.clone()).await?;
+    if let Some(header) = &page.header {
+        request.revision = header.revision;
+    } else {
+        // All pages must have one revision, and that of this page is unknown.
+        request.revision = authorize(host, vec![span()], consistency).await?;
+        page = host.page(request.clone()).await?;
+    }
     loop {
-        let response = host.txn(ops::txn(Vec::new(), vec![ops::get(request.clone())])).await?;
-        if request.revision == 0 {
-            request.revision = ops::revision(&response);
-        }
-        let page = ops::ranges(response).next().unwrap_or_default();
         for KeyValue { key, mod_revision, .. } in &page.kvs {
             // etcd's API can write keys that are not UTF-8.
             if let Some(key) = str::from_utf8(key).ok().and_then(|key| key.strip_prefix(layout::KV))
@@ -50,6 +50,7 @@ async fn scan(
             Some(last) if page.more => request.key = ops::successor(&last.key),
             _ => return Ok(request.revision),
         }
+        page = host.page(request.clone()).await?;
     }
 }
 

@@ -17,7 +17,7 @@ use crate::datacenter::Datacenter;
 use crate::mirror::Mirror;
 use crate::tokens::{LoginId, Token};
 
-/// The longest wait for a mirror or for the renewal of a lease. Other calls have the timeout of the node.
+/// The longest wait for a mirror, a page of keys or the renewal of a lease. Other calls have the timeout of the node.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The wait of a stale read for a mirror that is behind its replica. Without a quorum, it may stay there.
@@ -237,6 +237,10 @@ impl Host for Caller<'_> {
     async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         // The box keeps the futures of the procedures small, which a blocking query holds for minutes.
         Box::pin(self.call(None, async |to| to.txn(&request).await)).await
+    }
+
+    async fn page(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+        Box::pin(self.call(Some(PATIENCE), async |to| to.range_page(&request).await)).await
     }
 
     async fn grant(&self, ttl_s: i64) -> Result<i64, Error> {

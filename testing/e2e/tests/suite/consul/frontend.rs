@@ -396,7 +396,21 @@ fn the_limit_of_a_list_concerns_its_answer_and_the_status_warns_at_half_of_it() 
     advice.wait_for_end()
 }
 
-/// Spring depends on this.
+/// Together, these keys exceed the limit for one response.
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_list_reads_long_keys_in_small_pages() -> Result<()> {
+    let site = Site::start(1, &["--client-memory-bytes=32MiB"])?;
+    for number in 100..250 {
+        site.run(&format!("put /consul/kv/{number}/{} v", "k".repeat(100_000)))?;
+    }
+    let names: Value = (100..250).map(|number| format!("{number}/")).collect();
+    ensure!(site.client(0).read("kv/?keys&separator=/")? == names);
+    site.run("range split --yes /consul/kv/105")?;
+    ensure!(site.client(0).read("kv/?keys&separator=/&stale")? == names);
+    Ok(())
+}
+
 /// JSON needs six bytes for each byte of these keys, so the answer outgrows its estimate.
 #[test]
 #[ignore = "ci: needs the server's binary"]
@@ -409,6 +423,7 @@ fn a_list_of_escaped_keys_is_complete() -> Result<()> {
     Ok(())
 }
 
+/// Spring depends on this.
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn only_an_empty_list_wakes_for_any_entry() -> Result<()> {
