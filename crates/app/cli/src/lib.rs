@@ -7,6 +7,7 @@
 //!
 //! Commands print their results to stdout and errors to stderr.
 
+mod allocator;
 mod commands;
 mod demo;
 mod exit;
@@ -203,6 +204,7 @@ fn command_line() -> clap::Command {
 
 /// Runs the command line of this process and returns its exit code.
 pub fn main() -> ExitCode {
+    allocator::configure();
     if std::env::args_os().next().is_some_and(|program| daemon::as_etcd::is_etcd(&program)) {
         return match daemon::as_etcd::read(std::env::args_os()) {
             Ok(request) => exit_code(request.map_err(Exit::from).and_then(run_etcd)),
@@ -220,9 +222,15 @@ pub fn main() -> ExitCode {
 
 fn run_etcd(request: daemon::as_etcd::Request) -> Result<()> {
     match request {
-        daemon::as_etcd::Request::Start(config) => Ok(daemon::run(&config)?),
+        daemon::as_etcd::Request::Start(config) => run_node(&config),
         daemon::as_etcd::Request::Print(text) => print::print_text(&text),
     }
+}
+
+fn run_node(config: &daemon::StartConfig) -> Result<()> {
+    allocator::start_purging()
+        .map_err(|error| Exit::failed(format!("cannot start a thread: {error}")))?;
+    Ok(daemon::run(config)?)
 }
 
 fn exit_code(result: Result<()>) -> ExitCode {
@@ -246,7 +254,7 @@ fn print_usage(error: &clap::Error) -> ExitCode {
 fn run(cli: Cli) -> Result<()> {
     let Cli { global, command } = cli;
     match command {
-        Command::Start(settings) => Ok(daemon::run(&settings.check(Defaults::Quorate)?)?),
+        Command::Start(settings) => run_node(&settings.check(Defaults::Quorate)?),
         Command::Bench(bench) => bench.run(&global),
         Command::Debug(DebugCommand::Inspect(inspect)) => inspect.run(global.style()),
         Command::Node(NodeCommand::Repair(repair)) => repair.run(&global),
