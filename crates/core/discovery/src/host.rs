@@ -11,22 +11,18 @@ use crate::{Error, Limits, State};
 /// A procedure gives up after this many conflicts. Each means that another write has succeeded.
 pub(crate) const ATTEMPTS_MAX: usize = 200;
 
-/// The keys of a [page](Host::page), unless the host has a better limit.
-const PAGE_LEN: i64 = 2048;
-
 /// One keyspace, with the permissions of one caller.
 #[expect(async_fn_in_trait, reason = "procedures run on one thread")]
 pub trait Host {
     /// Executes a transaction.
     async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error>;
 
-    /// Reads the first keys of a range, in their order. `more` says that further keys may follow. Only the last page must have a header.
+    /// Reads the first keys of a range, in their order. `more` says that further keys may follow.
     ///
-    /// This implementation limits the number of keys. But etcd's API can write very long ones, so a host that serves several tenants must
-    /// limit the bytes.
+    /// etcd's API can write very long keys. So a host that serves several tenants ends a large page before the limit of the request. Such a
+    /// page needs no header.
     async fn page(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        let read = ops::get(pb::RangeRequest { limit: PAGE_LEN, ..request });
-        let mut response = self.txn(ops::txn(Vec::new(), vec![read])).await?;
+        let mut response = self.txn(ops::txn(Vec::new(), vec![ops::get(request)])).await?;
         let header = response.header.take();
         Ok(pb::RangeResponse { header, ..ops::ranges(response).next().unwrap_or_default() })
     }

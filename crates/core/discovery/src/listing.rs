@@ -14,6 +14,9 @@ use proto::mvccpb::KeyValue;
 use crate::ops::{self, Span};
 use crate::{Consistency, Error, Host, Limits, State, authorize, layout};
 
+/// The most keys that one request reads.
+const PAGE_LEN: i64 = 2048;
+
 /// How often a list may begin.
 const LIST_ATTEMPTS_MAX: usize = 5;
 
@@ -29,7 +32,7 @@ async fn scan(
     mut visit: impl FnMut(&str, i64) -> Result<(), Error>,
 ) -> Result<i64, Error> {
     let span = || Span::prefix(layout::entry(prefix));
-    let mut request = pb::RangeRequest { keys_only: true, ..consistency.range(span()) };
+    let mut request = pb::RangeRequest { keys_only: true, limit: PAGE_LEN, ..consistency.range(span()) };
     let mut page = host.page(request.clone()).await?;
     if let Some(header) = &page.header {
         request.revision = header.revision;
@@ -148,6 +151,14 @@ pub struct KeyDirectory {
     /// The number of its names.
     pub names: u64,
     weight: u64,
+}
+
+impl KeyDirectory {
+    /// How much of the limits of a list it needs, at most. Up to 100, its list succeeds.
+    #[must_use]
+    pub fn percent_of(&self, limits: &Limits) -> u64 {
+        self.weight.saturating_mul(100).div_ceil(limits.answer_bytes_max.max(1) as u64)
+    }
 }
 
 /// Finds the largest directory of keys that arrive in order.

@@ -26,6 +26,9 @@ use crate::failure::Failure;
 use crate::forward::Attempt;
 use crate::message::copy_out;
 
+/// The size from which a [page](Dispatcher::range_page) gets no further part of its stream.
+const PAGE_BYTES: usize = 1 << 20;
+
 /// Makes the calls of one client in one keyspace, with its permissions and limits, on whichever node has a replica.
 ///
 /// It works on the thread of its [`Api`], and is cheap enough to create for each request. Dropping a future cancels its call.
@@ -114,24 +117,29 @@ impl Dispatcher {
         self.unary(Call::Range, request).await
     }
 
-    /// Reads the first keys of a range, in their order: about [`keyspace::Limits::stream_chunk_bytes`], and at least one key. `more` says
-    /// that further keys may follow. A limit in the request would only bound the number of keys, whose values may be large.
+    /// Reads the first keys of a range, in their order, and at least one. The page ends at the limit of the request, or soon after 1 MiB.
+    /// In the second case it has no header, and `more` only says that further keys may follow.
+    ///
+    /// A limit alone would only bound the number of keys, which may be large.
     pub async fn range_page(
         &self,
         request: &pb::RangeRequest,
     ) -> Result<pb::RangeResponse, Failure> {
         let mut parts = self.stream(Call::RangeStream, request);
-        loop {
-            let part: pb::RangeStreamResponse = self.next_in_time(&mut parts).await?;
-            let page = part.range_response.unwrap_or_default();
+        let mut kvs = Vec::new();
+        let mut bytes = 0;
+        // In a split keyspace, each range ends a part, however small it is.
+        while bytes < PAGE_BYTES {
+            let response: pb::RangeStreamResponse = self.next_in_time(&mut parts).await?;
+            let mut part = response.range_response.unwrap_or_default();
+            bytes += part.encoded_len();
+            kvs.append(&mut part.kvs);
             // Only the last part has a header.
-            if page.header.is_some() {
-                return Ok(page);
-            }
-            if !page.kvs.is_empty() {
-                return Ok(pb::RangeResponse { more: true, ..page });
+            if part.header.is_some() {
+                return Ok(pb::RangeResponse { kvs, ..part });
             }
         }
+        Ok(pb::RangeResponse { kvs, more: true, ..Default::default() })
     }
 
     /// Reads keys. Also returns an upper bound for their staleness, if the options [allow any](CallOptions::staleness_max).

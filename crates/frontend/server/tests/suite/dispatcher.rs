@@ -131,6 +131,9 @@ async fn check_pages(dispatcher: &Dispatcher) {
         request.key = [&keys.last().unwrap()[..], &[0]].concat().into();
     }
     assert_eq!(keys, KEYS);
+    let small = pb::RangeRequest { keys_only: true, limit: 6, ..all() };
+    let page = dispatcher.range_page(&small).await.unwrap();
+    assert!(page.kvs.len() == 6 && page.more && page.header.is_some(), "{page:?}");
     let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "zz".into(), prev_kv: false };
     dispatcher.delete(&delete).await.unwrap();
     let empty = dispatcher.range_page(&all()).await.unwrap();
