@@ -276,7 +276,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot keep the services of a keyspace current. See `quorate status`."
+          summary: "{{ $labels.instance }} cannot keep the services of a keyspace current, or a list of keys is close to its limit. See `quorate status`."
           runbook: runbooks.md#service-discovery-is-impaired
       - alert: QuoratePlacementPaused
         expr: max by (kind) (quorate_problems{job="quorate",kind="placement_paused"}) > 0

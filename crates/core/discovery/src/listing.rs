@@ -32,7 +32,8 @@ async fn scan(
     mut visit: impl FnMut(&str, i64) -> Result<(), Error>,
 ) -> Result<i64, Error> {
     let span = || Span::prefix(layout::entry(prefix));
-    let mut request = pb::RangeRequest { keys_only: true, limit: PAGE_LEN, ..consistency.range(span()) };
+    let mut request =
+        pb::RangeRequest { keys_only: true, limit: PAGE_LEN, ..consistency.range(span()) };
     let mut page = host.page(request.clone()).await?;
     if let Some(header) = &page.header {
         request.revision = header.revision;

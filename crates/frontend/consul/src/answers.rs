@@ -22,6 +22,7 @@ use quick_cache::unsync::Cache;
 use tokio::time::Instant;
 
 use crate::caller::{Caller, error_of};
+use crate::datacenter::AnswerSize;
 use crate::datacenter::Datacenter;
 use crate::encoding::{Size, encode};
 use crate::subscriptions::Subscription;
@@ -237,28 +238,29 @@ async fn new_answer(caller: &Caller<'_>, client: &Client, query: &Query) -> Resu
         _ => None,
     };
     let built = build_answer(caller, client, query).await;
-    let is_large = match &built {
-        Ok((_, is_large)) => *is_large,
-        Err(error) if error.kind == ErrorKind::TooLarge && query.filter.is_none() => true,
+    let size = match &built {
+        Ok((_, size)) => *size,
+        Err(error) if error.kind == ErrorKind::TooLarge && query.filter.is_none() => {
+            AnswerSize::Refused
+        }
         Err(_) => return built.map(|(answer, _)| answer),
     };
     // The read of one entry does not open its keyspace.
     if let Some(datacenter) = caller.consul.datacenters.get(caller.keyspace) {
-        datacenter.record_answer(query, is_large);
+        datacenter.record_answer(query, size);
     }
     built.map(|(answer, _)| answer)
 }
 
-/// Also returns whether the answer has used more than half of a limit.
 async fn build_answer(
     caller: &Caller<'_>,
     client: &Client,
     query: &Query,
-) -> Result<(Answer, bool), Error> {
+) -> Result<(Answer, AnswerSize), Error> {
     let selection = query.read(caller, caller.consistency).await?;
     let mut answer = Answer { index: selection.index, revision: selection.revision, body: None };
     if selection.is_missing() {
-        return Ok((answer, false));
+        return Ok((answer, AnswerSize::Small));
     }
     let is_crowded = selection.is_crowded(caller.limits());
     let datacenter = caller.keyspace.to_owned();
@@ -269,7 +271,7 @@ async fn build_answer(
     let body = encode(caller, client, size, move |out| selection.write(&datacenter, out)).await?;
     let is_large = is_crowded || body.len() > caller.limits().answer_bytes_max / 2;
     answer.body = Some(body);
-    Ok((answer, is_large))
+    Ok((answer, if is_large { AnswerSize::Large } else { AnswerSize::Small }))
 }
 
 async fn reserve(

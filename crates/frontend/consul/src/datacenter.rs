@@ -52,6 +52,15 @@ const LARGE_ANSWER_MEMORY: Duration = Duration::from_secs(3600);
 
 const RAISE_LIST_LIMITS: &str = "delete what is not needed, or raise --limit consul.listed_keys_max and consul.answer_bytes_max on all nodes";
 
+/// How an answer compares with the limits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AnswerSize {
+    Small,
+    /// It needs more than half of a limit.
+    Large,
+    Refused,
+}
+
 struct Report {
     since: Instant,
     text: String,
@@ -80,7 +89,7 @@ pub(crate) struct Datacenter {
     /// The queries on empty lists take turns when a write elsewhere wakes them.
     pub(crate) empty_lists: Mutex<()>,
     /// The last query whose answer was near a limit, and when.
-    large_answer: RefCell<Option<(Query, Instant)>>,
+    large_answer: RefCell<Option<(Query, AnswerSize, Instant)>>,
     /// The lease with which this node runs the checks. It outlives the mirror, which ends when the node drains.
     pub(crate) checker_lease: Cell<Option<i64>>,
     /// For reads of many values, until their answers are encoded.
@@ -318,13 +327,15 @@ impl Datacenter {
                 continue;
             };
             tokio::time::sleep(time.saturating_sub(consul.node().now())).await;
-            let _it_remains_due = census.run(&Caller::of_node(consul, &self.name, mirror)).await;
+            let host = Caller::of_node(consul, &self.name, mirror);
+            let _it_remains_due = census.run(&host).await;
             let problem = census.crowded(&mirror.state()).map(|directory| {
                 let text = format!(
-                    "the directory {}kv/{} has {} names, which is more than half of what a client of Consul can list",
+                    "the directory {}kv/{} has {} names, which need about {}% of what a client of Consul can list",
                     layout::ROOT,
                     shown(directory.prefix.as_bytes()),
-                    directory.names
+                    directory.names,
+                    directory.percent_of(host.limits())
                 );
                 (text, RAISE_LIST_LIMITS.to_owned())
             });
@@ -332,24 +343,28 @@ impl Datacenter {
         }
     }
 
-    /// Records whether a new answer has used more than half of a limit. Clients repeat their queries, so the status warns before they fail.
-    pub(crate) fn record_answer(&self, query: &Query, is_large: bool) {
+    /// Records the size of a new answer. Clients repeat their queries, so the status warns before they fail.
+    pub(crate) fn record_answer(&self, query: &Query, size: AnswerSize) {
         let mut last = self.large_answer.borrow_mut();
-        if is_large {
-            *last = Some((query.clone(), Instant::now()));
+        if size == AnswerSize::Small {
+            last.take_if(|(large, ..)| large == query);
         } else {
-            last.take_if(|(large, _)| large == query);
+            *last = Some((query.clone(), size, Instant::now()));
         }
     }
 
     fn large_answer_problem(&self) -> Option<(String, String)> {
         let last = self.large_answer.borrow();
-        let (query, _) = last.as_ref().filter(|(_, time)| time.elapsed() < LARGE_ANSWER_MEMORY)?;
+        let (query, size, _) =
+            last.as_ref().filter(|(.., time)| time.elapsed() < LARGE_ANSWER_MEMORY)?;
         let keys = shown(&query.spans().pop()?.key);
-        let text = format!(
-            "a client of Consul reads {keys} in one answer, which needs more than half of a limit"
-        );
-        Some((text, RAISE_LIST_LIMITS.to_owned()))
+        let verdict = match size {
+            AnswerSize::Refused => "exceeds a limit, so the node refuses it",
+            _ => "needs more than half of a limit",
+        };
+        let text = format!("a client of Consul reads {keys} in one answer, which {verdict}");
+        let end = "The warning ends when this query gets a small answer, or after an hour";
+        Some((text, format!("{RAISE_LIST_LIMITS}. {end}")))
     }
 
     async fn confirm(&self, consul: &Consul, mirror: &Mirror) -> Infallible {

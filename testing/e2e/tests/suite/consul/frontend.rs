@@ -381,13 +381,15 @@ fn the_limit_of_a_list_concerns_its_answer_and_the_status_warns_at_half_of_it() 
     // No client has to read a directory for this warning.
     let endpoint = site.cluster.endpoints();
     put_all(client, (0..101).map(|number| format!("vault/flat/{number}")))?;
-    let advice = Advice::wait(&endpoint, "discovery", "/consul/kv/vault/flat/ has 101 names")?;
+    let crowded = "/consul/kv/vault/flat/ has 101 names, which need about 51%";
+    let advice = Advice::wait(&endpoint, "discovery", crowded)?;
     client.delete("kv/vault/flat/0")?.success()?;
     advice.wait_for_end()?;
 
     for path in ["kv/vault/?recurse", "kv/vault/?keys"] {
         refused(client.get(path), 413, "?keys&separator=/")?;
     }
+    Advice::wait(&endpoint, "discovery", "/consul/kv/vault/ in one answer, which exceeds a limit")?;
     put_all(client, (0..150).map(|number| format!("app/{}/{number}", number % 10)))?;
     client.read("kv/app/?recurse")?;
     let advice = Advice::wait(&endpoint, "discovery", "reads /consul/kv/app/ in one answer")?;
