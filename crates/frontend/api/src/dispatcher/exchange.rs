@@ -192,13 +192,16 @@ pub(super) async fn decode_response<A: Message + Default + 'static>(
 }
 
 /// A running call with a stream of responses. Dropping it cancels the call.
-pub(super) struct Responses {
+pub(super) struct Responses<A> {
     dispatcher: Dispatcher,
     outbox: Rc<Outbox>,
     task: AbortHandle,
+    /// Decodes the oldest response of the outbox. It outlives a caller that stops waiting, because work in the pool cannot be cancelled.
+    /// Otherwise each new wait would decode the response once more, while the earlier attempts still hold their memory.
+    decoding: Option<LocalFuture<'static, Result<A, Failure>>>,
 }
 
-impl Responses {
+impl<A: Message + Default + 'static> Responses<A> {
     /// Starts the call in a task of its own. If the frontend polled it instead, a frontend that stops reading would block the queues for
     /// memory and for the rate limit.
     pub(super) fn start(
@@ -215,19 +218,27 @@ impl Responses {
             };
             responder.push(Err(end));
         });
-        Self { dispatcher: dispatcher.clone(), outbox, task: task.abort_handle() }
+        Self { dispatcher: dispatcher.clone(), outbox, task: task.abort_handle(), decoding: None }
     }
 
     /// Waits for the next response. After the end of the call, it always returns the same failure.
-    pub(super) async fn next<A: Message + Default + 'static>(&mut self) -> Result<A, Failure> {
-        let response = decode_response(&self.dispatcher, self.outbox.first().await?).await?;
-        // Remove the response only now, so that it is not lost if the caller drops this future during decoding.
-        self.outbox.pop();
-        Ok(response)
+    pub(super) async fn next(&mut self) -> Result<A, Failure> {
+        let decoding = match &mut self.decoding {
+            Some(decoding) => decoding,
+            none => {
+                let message = self.outbox.first().await?;
+                let dispatcher = self.dispatcher.clone();
+                none.insert(Box::pin(async move { decode_response(&dispatcher, message).await }))
+            }
+        };
+        let decoded = decoding.await;
+        self.decoding = None;
+        // A response that cannot be decoded stays, so that no later one follows it.
+        decoded.inspect(|_| self.outbox.pop())
     }
 }
 
-impl Drop for Responses {
+impl<A> Drop for Responses<A> {
     fn drop(&mut self) {
         self.task.abort();
     }

@@ -281,14 +281,18 @@ impl Dispatcher {
         Ok((decode_response(self, message).await?, reply.staleness))
     }
 
-    fn stream(&self, call: Call, request: &impl Message) -> Responses {
+    fn stream<A: Message + Default + 'static>(
+        &self,
+        call: Call,
+        request: &impl Message,
+    ) -> Responses<A> {
         Responses::start(self, self.begin(call), OneRequest::new(self, request))
     }
 
     /// The API leaves the timeout of a stream to its client.
     async fn next_in_time<A: Message + Default + 'static>(
         &self,
-        responses: &mut Responses,
+        responses: &mut Responses<A>,
     ) -> Result<A, Failure> {
         let timeout = self.options.timeout.unwrap_or(Duration::MAX);
         let response = tokio::time::timeout(timeout, responses.next()).await;
@@ -315,12 +319,12 @@ impl Api {
 
 /// A running watch. Dropping it ends the watch.
 pub struct Watch {
-    responses: Responses,
+    responses: Responses<pb::WatchResponse>,
     wants_progress: Rc<Notify>,
 }
 
 impl Watch {
-    /// Waits for the next response. Dropping the future loses none.
+    /// Waits for the next response. Dropping the future loses neither a response nor the work for it.
     ///
     /// As in etcd, the first response has `created`. No event follows a response with `canceled`, which reports a missing
     /// permission, a limit or a compaction.

@@ -236,6 +236,37 @@ fn all_calls_work_without_a_replica() {
     });
 }
 
+/// A frontend drops the future whenever something else happens.
+#[test]
+fn a_large_event_arrives_although_each_wait_for_it_is_given_up() {
+    const KEYS: usize = 20_000;
+    run(async {
+        let node = TestNode::single().await;
+        let frontend = TypedFrontend::start(&node);
+        let dispatcher = frontend.connect("default");
+        let operation = |number| {
+            let put = pb::PutRequest { key: format!("{number:020}").into(), ..Default::default() };
+            pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+        };
+        for first in (0..KEYS).step_by(100) {
+            let success = (first..first + 100).map(operation).collect();
+            dispatcher.txn(&pb::TxnRequest { success, ..Default::default() }).await.unwrap();
+        }
+        let mut watch = watch_all(&dispatcher).await;
+        let delete =
+            pb::DeleteRangeRequest { key: "0".into(), range_end: "1".into(), prev_kv: false };
+        dispatcher.delete(&delete).await.unwrap();
+        let response = loop {
+            tokio::select! {
+                biased;
+                response = watch.next() => break response.unwrap(),
+                () = std::future::ready(()) => tokio::time::sleep(Duration::from_millis(50)).await,
+            }
+        };
+        assert_eq!(response.events.len(), KEYS);
+    });
+}
+
 #[test]
 fn a_call_has_the_permissions_of_its_user() {
     run(async {
