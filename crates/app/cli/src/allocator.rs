@@ -31,6 +31,9 @@ pub(crate) fn configure() {
         mi::mi_option_set_default(mi::mi_option_purge_delay, PURGE_DELAY_MS);
         // The allocator multiplies the delay by this factor, whose default has changed between its versions.
         mi::mi_option_set_default(mi::mi_option_arena_purge_mult, 1);
+        // A growing list stays in the arena. A mapping of its own would count in addition to the whole arena against `ulimit -d`, or
+        // against a strict limit of the kernel for committed memory.
+        mi::mi_option_set_default(mi::mi_option_remap_threshold, 0);
         mi::mi_register_error(Some(on_error), std::ptr::null_mut());
     }
 }
