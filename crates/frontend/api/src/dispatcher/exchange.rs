@@ -223,18 +223,18 @@ impl<A: Message + Default + 'static> Responses<A> {
 
     /// Waits for the next response. After the end of the call, it always returns the same failure.
     pub(super) async fn next(&mut self) -> Result<A, Failure> {
-        let decoding = match &mut self.decoding {
-            Some(decoding) => decoding,
-            none => {
-                let message = self.outbox.first().await?;
-                let dispatcher = self.dispatcher.clone();
-                none.insert(Box::pin(async move { decode_response(&dispatcher, message).await }))
-            }
-        };
+        let message = self.outbox.first().await?;
+        let decoding = self.decoding.get_or_insert_with(|| {
+            let dispatcher = self.dispatcher.clone();
+            Box::pin(async move { decode_response(&dispatcher, message).await })
+        });
         let decoded = decoding.await;
         self.decoding = None;
         // A response that cannot be decoded stays, so that no later one follows it.
-        decoded.inspect(|_| self.outbox.pop())
+        if decoded.is_ok() {
+            self.outbox.pop();
+        }
+        decoded
     }
 }
 
