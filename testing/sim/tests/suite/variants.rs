@@ -57,17 +57,17 @@ mod every_variant_is_caught {
         #[ignore = "night: searches for seeds"]
         stores_term_without_vote: "StoresTermWithoutVote", 1..=10;
         stores_new_field_too_early: "StoresNewFieldTooEarly", 1..=40;
-        hashes_with_newest_function: "HashesWithNewestFunction", 1..=100;
+        hashes_with_newest_function: "HashesWithNewestFunction", 19..=118;
         skips_directory_sync: "SkipsDirectorySync", 6..=15;
-        resends_forwarded_request: "ResendsForwardedRequest", 1..=60;
+        resends_forwarded_request: "ResendsForwardedRequest", 6..=65;
         retries_after_lost_connection: "RetriesAfterLostConnection", 6..=105;
         retries_in_next_term: "RetriesInNextTerm", 45..=144;
         never_relays: "NeverRelays", 17..=1016;
         keeps_refusal_for_ever: "KeepsRefusalForEver", 1..=200;
-        alarms_for_one_dead_node: "AlarmsForOneDeadNode", 49..=248;
-        hides_full_disks: "HidesFullDisks", 139..=538;
+        alarms_for_one_dead_node: "AlarmsForOneDeadNode", 70..=269;
+        hides_full_disks: "HidesFullDisks", 229..=628;
         writes_memtable_flush_before_log: "WritesMemtableFlushBeforeLog", 1..=20;
-        waits_for_report_of_leader: "WaitsForReportOfLeader", 92..=291;
+        waits_for_report_of_leader: "WaitsForReportOfLeader", 101..=300;
         stays_full: "StaysFull", 5..=64;
         never_reports_log_space: "NeverReportsLogSpace", 1..=60;
         never_retries_memtable_flush: "NeverRetriesMemtableFlush", 1..=60;
@@ -76,31 +76,31 @@ mod every_variant_is_caught {
         leaves_snapshot_in_staging: "LeavesSnapshotInStaging", 3..=62;
         forgets_replica_too_early: "ForgetsReplicaTooEarly", 207..=306;
         bootstraps_replica_again: "BootstrapsReplicaAgain", 1..=60;
-        removes_member_with_replicas: "RemovesMemberWithReplicas", 10..=126;
+        removes_member_with_replicas: "RemovesMemberWithReplicas", 26..=142;
         hibernates_with_leases: "HibernatesWithLeases", 4..=63;
         adds_replica_too_early: "AddsReplicaTooEarly", 9..=64;
         balances_without_margin: "BalancesWithoutMargin", 1..=60;
-        erases_replica_too_early: "ErasesReplicaTooEarly", 107..=206;
+        erases_replica_too_early: "ErasesReplicaTooEarly", 139..=238;
         removes_voter_first: "RemovesVoterFirst", 5..=64;
         reports_move_too_early: "ReportsMoveTooEarly", 1..=60;
         reuses_replica_id: "ReusesReplicaId", 13..=67;
         serves_replaced_replica: "ServesReplacedReplica", 1..=60;
-        transfers_to_lagging_replica: "TransfersToLaggingReplica", 6..=65;
+        transfers_to_lagging_replica: "TransfersToLaggingReplica", 11..=70;
         paces_late_memtable_flushes: "PacesLateMemtableFlushes", 7..=66;
         ignores_new_members: "IgnoresNewMembers", 5..=64;
         waits_for_dead_loader: "WaitsForDeadLoader", 40..=139;
-        bump_waits_for_all_ranges: "BumpWaitsForAllRanges", 17..=416;
+        bump_waits_for_all_ranges: "BumpWaitsForAllRanges", 22..=421;
         recovers_from_any_replica: "RecoversFromAnyReplica", 71..=170;
         skips_read_index_outside_default: "SkipsReadIndexOutsideDefault", 9..=28;
         watches_moved_replica: "WatchesMovedReplica", 5..=64;
         never_reads_ahead: "NeverReadsAhead", 3..=202;
-        reuses_name_before_other_shard: "ReusesNameBeforeOtherShard", 39..=238;
-        shard_acts_before_memtable_flush: "ShardActsBeforeMemtableFlush", 19..=218;
-        stalled_shard_keeps_leaders: "StalledShardKeepsLeaders", 15..=214;
+        reuses_name_before_other_shard: "ReusesNameBeforeOtherShard", 79..=278;
+        shard_acts_before_memtable_flush: "ShardActsBeforeMemtableFlush", 37..=236;
+        stalled_shard_keeps_leaders: "StalledShardKeepsLeaders", 27..=226;
         trusts_other_shard_of_peer: "TrustsOtherShardOfPeer", 5..=404;
-        sends_snapshot_during_split: "SendsSnapshotDuringSplit", 47..=246;
-        ends_merge_before_last_step: "EndsMergeBeforeLastStep", 48..=247;
-        copy_keeps_backups: "CopyKeepsBackups", 1..=100;
+        sends_snapshot_during_split: "SendsSnapshotDuringSplit", 62..=261;
+        ends_merge_before_last_step: "EndsMergeBeforeLastStep", 58..=257;
+        copy_keeps_backups: "CopyKeepsBackups", 5..=104;
         copy_keeps_timelines: "CopyKeepsTimelines", 1..=100;
         hibernates_before_upload: "HibernatesBeforeUpload", 4..=63;
         confirms_despite_proposals: "ConfirmsDespiteProposals", 5..=104;
@@ -164,7 +164,7 @@ mod every_variant_is_caught {
         for (name, first, rule) in [
             ("DataRangeKeepsNothing", 25, "each gap has a reason"),
             ("RestoresWholeSegments", 1, "a listed moment can be restored"),
-            ("BacksUpOnlyKeys", 1, "a restore returns the state of its moment"),
+            ("BacksUpOnlyKeys", 8, "a restore returns the state of its moment"),
             ("TakesSilentKeyspaceForIdle", 1, "a backup is complete up to the time that it claims"),
             ("ExpiresBaseOfKeptMoment", 5, "a moment remains for its retention"),
         ] {
@@ -185,7 +185,7 @@ mod every_variant_is_caught {
     #[ignore = "night: searches for seeds"]
     fn the_rule_about_fencing_tokens_works() {
         let mut search = Search::new("fencing");
-        search.variant("RevivesOldTokens", None, 40..=439, |seed| {
+        search.variant("RevivesOldTokens", None, 47..=446, |seed| {
             match sim::run(&Plan::draw_split(seed), Detail::Nothing).violation {
                 Some(found) if found.rule == "an old fencing token stays invalid" => {
                     Err(found.to_string())
@@ -194,21 +194,6 @@ mod every_variant_is_caught {
             }
         });
         search.end();
-    }
-
-    /// A node misses a split, receives a snapshot of the right-hand range, and applies the split afterwards. If that overwrites the
-    /// right-hand range, its next memtable flush notices it with an assertion.
-    #[test]
-    #[ignore = "night: searches for seeds"]
-    fn late_split_keeps_newer_replica() {
-        let violation = |seed| sim::run(&Plan::draw_split_merge(seed), Detail::Nothing).violation;
-        let (mut search, last) = (Search::new("late split"), std::cell::Cell::new(0));
-        search.variant("OverwritesNewerRightHand", None, 174..=373, |seed| {
-            last.set(seed);
-            violation(seed).map_or(Ok(()), |violation| Err(violation.to_string()))
-        });
-        search.end();
-        assert_eq!(violation(last.get()).map(|violation| violation.to_string()), None);
     }
 
     /// Another cluster that continues the same data would begin at the same revision.

@@ -24,6 +24,8 @@ struct Site {
     /// The inputs of the stalled shard.
     held: VecDeque<(Place, Input<MemEngine>)>,
     replies: Vec<Result<Response, Error>>,
+    /// The partitions that shards have offered for snapshots.
+    imports: Vec<ImportTarget<MemEngine>>,
 }
 
 fn three() -> ShardCount {
@@ -91,6 +93,15 @@ impl Site {
         self.ask((node, 2), Input::Write(KEYSPACE, SEQUENCER.into(), Token(0), put.into()));
     }
 
+    /// Waits until a shard wants to send a snapshot.
+    fn next_snapshot(&mut self, place: Place) -> (SnapshotOut, mvcc::View) {
+        let next = (0..30).find_map(|_| {
+            self.run_for(1);
+            self.shards.get_mut(&place).unwrap().next_snapshot(self.now).unwrap()
+        });
+        next.expect("the shard sends no snapshot")
+    }
+
     fn run_for(&mut self, seconds: u64) {
         let end = self.now + Duration::from_secs(seconds);
         self.run_until(|site| site.now >= end);
@@ -120,6 +131,7 @@ impl Site {
         shard.step(self.now, input).unwrap();
         let mut output = shard.flush(self.now).unwrap();
         self.replies.extend(output.replies.into_iter().map(|(_, reply)| reply));
+        self.imports.extend(output.imports.into_iter().filter_map(|(_, target)| target));
         for write in output.writes {
             output.send.extend(write.then.release(&Synced::in_memory()));
             self.inputs.push_back((place, Input::LogWritten(write.id)));
@@ -273,6 +285,41 @@ fn a_split_waits_while_its_right_hand_imports_a_snapshot() {
     site.run_until(has_keys);
 }
 
+/// The stalled shard of the old range applies the split only after the right-hand range has received a snapshot (P4).
+#[test]
+fn a_late_split_keeps_the_snapshot_of_its_right_hand() {
+    let mut site = Site::splitting();
+    site.run_until(|site| site.shards[&(1, 2)].store().replica(RIGHT_HAND).is_some());
+    let is_follower = |node: &u64| !site.shards[&(*node, 1)].ranges_led().contains(&RangeId(4));
+    let late = NODES.into_iter().find(is_follower).unwrap();
+    site.stalled = Some((late, 1));
+    site.run_until(|site| site.leader().is_some());
+    let leader = site.leader().unwrap();
+    site.put(leader);
+
+    let (out, sent) = site.next_snapshot((leader, 2));
+    assert_eq!((out.range, out.node), (RIGHT_HAND, NodeId(late)));
+    let (position, envelope) = snapshot_message(&out, &sent).unwrap();
+    site.turn((late, 2), Input::SnapshotOffered(RIGHT_HAND, Token(0)));
+    site.run_until(|site| !site.imports.is_empty());
+    let state = range_snapshots::import(&sent, site.imports.pop().unwrap());
+    site.turn((late, 2), Input::SnapshotStaged(NodeId(leader), envelope, state));
+    let outcome = raft::SnapshotOutcome::Delivered(position.index);
+    site.turn((leader, 2), Input::SnapshotSent(out, outcome));
+    site.run_for(1);
+
+    let applied = |site: &Site, node| {
+        site.shards[&(node, 1)].sound_view(RangeId(4)).map(|view| view.applied().index)
+    };
+    assert!(applied(&site, late) < applied(&site, leader), "the split is not late");
+    site.stalled = None;
+    site.inputs.append(&mut site.held);
+    site.run_until(|site| applied(site, late) == applied(site, leader));
+    site.run_for(1);
+    let kept = site.shards[&(late, 2)].sound_view(RIGHT_HAND).unwrap();
+    assert_eq!(kept.hash().unwrap(), sent.hash().unwrap());
+}
+
 #[test]
 fn requests_survive_a_broken_link_that_their_leader_notices_last() {
     let read = Request::LeaseKeepAlive(ep::LeaseKeepAliveRequest { id: 1 });
@@ -324,6 +371,7 @@ fn every_variant_is_caught() {
         ("LeadsWithoutFirstShard", a_leader_leaves_a_node_whose_first_shard_is_stalled),
         ("RouterHibernatesThroughElection", a_router_notices_an_election_in_a_hibernating_range),
         ("LendsPartitionInUse", a_split_waits_while_its_right_hand_imports_a_snapshot),
+        ("OverwritesNewerRightHand", a_late_split_keeps_the_snapshot_of_its_right_hand),
         ("StartsWithoutNodes", a_shard_takes_no_range_for_lost_before_its_first_turn),
         ("AnswersFenceOnce", requests_survive_a_broken_link_that_their_leader_notices_last),
         (
