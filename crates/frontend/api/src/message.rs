@@ -30,30 +30,31 @@ const SEND_BYTES_MAX: usize = i32::MAX as usize;
 /// The memory for the lists of a request other than a transaction. It suffices for 65,000 keys or texts.
 pub(crate) const REQUEST_LISTS_BYTES_MAX: usize = 4 << 20;
 
-/// The memory for the lists in a response from another node. It needs a limit, because a tenant has chosen the keys. It suffices for
-/// 130,000 events, or four times as many keys.
-const RESPONSE_LISTS_BYTES_MAX: usize = 50 << 20;
+/// The memory for the lists and texts of a decoded response. It needs a limit, because a tenant has chosen the keys. It suffices for
+/// 262,144 events, or twice as many keys. While a list grows, the decoder can need three times the limit.
+pub(crate) const DECODED_RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Decodes a request without its prefix.
 ///
 /// # Errors
 /// If the message is malformed, or its lists are too long.
 pub fn decode<M: Message + Default>(message: Bytes) -> Result<M, Failure> {
-    decode_within(message, REQUEST_LISTS_BYTES_MAX)
+    // Add the size of the message to the limit, because decoding copies strings.
+    let bytes_max = message.len().saturating_add(REQUEST_LISTS_BYTES_MAX);
+    decode_within(message, bytes_max)
 }
 
 /// Decodes a response with its prefix.
 pub(crate) fn decode_response<M: Message + Default>(response: &Bytes) -> Result<M, Failure> {
-    decode_within(response.slice(PREFIX_BYTES..), RESPONSE_LISTS_BYTES_MAX)
+    decode_within(response.slice(PREFIX_BYTES..), DECODED_RESPONSE_BYTES_MAX)
 }
 
-fn decode_within<M: Message + Default>(
+/// Decodes a message without its prefix. The result holds at most `bytes_max` besides the buffer of the message.
+pub(crate) fn decode_within<M: Message + Default>(
     message: Bytes,
-    lists_bytes_max: usize,
+    bytes_max: usize,
 ) -> Result<M, Failure> {
     let bytes = message.len();
-    // Add the size of the message to the limit, because decoding copies strings.
-    let bytes_max = bytes.saturating_add(lists_bytes_max);
     let decoded: M = bounded::decode(message, bytes_max)?;
     // Most of the message may consist of unknown or duplicate fields. Encode it again, so that the result does not keep the large buffer
     // alive.

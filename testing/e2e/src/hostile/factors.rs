@@ -237,6 +237,7 @@ pub const FACTORS: &[Factor] = &[
             "listed_keys_max",
             "txn_ops_max",
             "deletions_bytes_max",
+            "responses above 256 KiB that service discovery decodes",
         ],
         raise: |plan, rng| {
             abuse(plan, rng, &[Abuse::Values, Abuse::Entries]);

@@ -18,7 +18,10 @@ use crate::api::Drain;
 use crate::budget::{Account, Charge, Held, lock};
 use crate::dispatch::{PendingCall, Reply};
 use crate::failure::Failure;
-use crate::message::{check_request_size, copy_out, first_len};
+use crate::message::{
+    DECODED_RESPONSE_BYTES_MAX, PREFIX_BYTES, check_request_size, copy_out, decode_within,
+    first_len,
+};
 use crate::protocol::{CALL_BYTES, LocalFuture, Requests, Responder, ResponseStream};
 
 /// A larger response is decoded in the pool, because it can have so many keys that other clients would have to wait.
@@ -171,24 +174,34 @@ pub(super) fn run_unary(
     Box::pin(async move { call.run(request, &outbox).await })
 }
 
-/// Decodes a response that has its prefix.
+/// Decodes a response that has its prefix, and charges the client for the result.
+///
+/// The result can be ten times as large as the message, and its size is only known afterwards. So a node decodes large responses one
+/// after the other, and each may take at most half of the memory for clients.
 pub(super) async fn decode_response<A: Message + Default + 'static>(
     dispatcher: &Dispatcher,
     message: Bytes,
 ) -> Result<A, Failure> {
-    if message.len() <= DECODE_HERE_BYTES_MAX {
-        return crate::message::decode_response(&message);
-    }
-    let account = &dispatcher.client.account;
-    // The decoded keys point into the buffer of the message. Attaching the charge to that buffer keeps it for as long as any key exists.
-    let charge = Arc::new(Mutex::new(account.charge(0)));
-    let message = Bytes::from_owner(Held(message, Arc::clone(&charge)));
-    let work = move || {
-        let (decoded, usage) = bounded::measure(|| crate::message::decode_response(&message));
+    let Dispatcher { api, client, .. } = dispatcher;
+    let is_small = message.len() <= DECODE_HERE_BYTES_MAX;
+    let bytes_max = DECODED_RESPONSE_BYTES_MAX.min(api.config.client_memory_bytes / 2);
+    let account = Arc::clone(&client.account);
+    let decode = move || {
+        // The charges of a closed account no longer count, so its results would pile up unnoticed.
+        if account.is_closed() {
+            return Err(keyspace::Error::TooManyRequests.into());
+        }
+        // The decoded keys point into the buffer of the message. Attaching the charge to that buffer keeps it for as long as any key exists.
+        let charge = Arc::new(Mutex::new(account.charge(0)));
+        let message = Bytes::from_owner(Held(message.slice(PREFIX_BYTES..), Arc::clone(&charge)));
+        let (decoded, usage) = bounded::measure(|| decode_within(message, bytes_max));
         lock(&charge).set(usage.held_bytes);
         decoded
     };
-    dispatcher.api.run_large(account, work).await?
+    if is_small {
+        return decode();
+    }
+    api.keyspaces.catalog().pools.decode(api.tenant_id_of(&client.account), decode).await?
 }
 
 /// A running call with a stream of responses. Dropping it cancels the call.

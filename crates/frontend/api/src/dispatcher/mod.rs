@@ -324,7 +324,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Waits for the next response. Dropping the future loses neither a response nor the work for it.
+    /// Waits for the next response. Dropping the future loses neither a response nor the work for it. The caller must then soon wait
+    /// again, or drop the watch, because other large responses of the node wait for that work.
     ///
     /// As in etcd, the first response has `created`. No event follows a response with `canceled`, which reports a missing
     /// permission, a limit or a compaction.

@@ -60,6 +60,7 @@ impl Default for PoolLimits {
 /// The slots for each kind of long work.
 pub struct Pools {
     reads: Arc<Slots>,
+    decodings: Arc<Slots>,
     snapshots: Arc<Slots>,
     backups: Arc<Slots>,
     archives: Arc<Slots>,
@@ -86,6 +87,7 @@ impl Pools {
         };
         let pools = Self {
             reads: slots("reads", SHARED_READS * frontends.get(), limits.reads_max),
+            decodings: Slots::new(1, 1, gauge("decodings")),
             snapshots: slots("snapshots", SHARED_SNAPSHOTS, limits.snapshots_max),
             backups: Slots::new(SHARED_SNAPSHOTS, SHARED_SNAPSHOTS, gauge("backups")),
             archives: Slots::new(ARCHIVE_CALLS, ARCHIVE_CALLS, gauge("archives")),
@@ -131,6 +133,18 @@ impl Pools {
             work()
         })
         .await
+    }
+
+    /// Like [`Pools::run`], for work that decodes a response. Nothing counts its memory before it ends, so only one runs at a time, and one
+    /// more for `default`. The slot stays taken until the caller has the result, or results would pile up while its thread is busy.
+    pub(crate) async fn decode<T: Send + 'static>(
+        &self,
+        tenant: TenantId,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let slot = self.decodings.acquire(tenant).await;
+        let (decoded, _slot) = run_blocking(move || (work(), slot)).await?;
+        Ok(decoded)
     }
 
     /// Waits until the call of an administrator may use object stores.
@@ -188,5 +202,22 @@ mod tests {
             _ = has_begun => {}
         }
         assert!(has_ended.await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_decoding_waits_until_the_caller_of_the_previous_one_has_its_result() {
+        let pools =
+            Pools::new(PoolLimits::default(), NonZeroUsize::MIN, 0, &mut Registry::default());
+        let ((ends, has_ended), (may_end, waits)) = (oneshot::channel(), oneshot::channel());
+        let work = || waits.blocking_recv().map(|()| ends.send(()));
+        let mut first = Box::pin(pools.decode(TenantId::Keyspace(2), work));
+        let mut second = Box::pin(pools.decode(TenantId::Keyspace(3), || ()));
+        let moment = Duration::from_millis(50);
+        assert!(tokio::time::timeout(moment, &mut first).await.is_err());
+        may_end.send(()).unwrap();
+        has_ended.await.unwrap();
+        assert!(tokio::time::timeout(moment, &mut second).await.is_err());
+        pools.decode(TenantId::Default, || ()).await.unwrap();
+        assert!(first.await.is_ok() && second.await.is_ok());
     }
 }

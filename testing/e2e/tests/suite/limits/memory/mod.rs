@@ -319,11 +319,15 @@ fn transactions_cannot_multiply_their_size() {
 /// A member for 1 GiB that the kernel stops at 1.25 GiB, with the keyspaces `hostile` and `modest`.
 fn with_hard_limit() -> Result<(Cluster, Client)> {
     let cluster = Cluster::start(&quorate()?.with(&["--memory-bytes=1073741824"]), 1)?;
-    let pid = cluster.servers[0].pid().context("the member runs")?.to_string();
-    output(Command::new("prlimit").args(["--data=1342177280", "--pid", &pid]))?;
+    set_hard_limit(&cluster)?;
     run(&cluster.endpoints(), "keyspace create hostile modest")?;
     let client = Client::new(&cluster.endpoints())?.with_keyspace("hostile");
     Ok((cluster, client))
+}
+
+fn set_hard_limit(cluster: &Cluster) -> Result<()> {
+    let pid = cluster.servers[0].pid().context("the member runs")?.to_string();
+    output(Command::new("prlimit").args(["--data=1342177280", "--pid", &pid])).map(drop)
 }
 
 /// Opens a stream with watches, and waits until they exist.
@@ -368,6 +372,49 @@ fn ensure_peak_below(cluster: &Cluster, mib: u64) -> Result<()> {
     println!("the member has used {highest} MiB");
     ensure!(highest < mib, "the member has used {highest} MiB");
     Ok(())
+}
+
+/// A new mirror of the services replays the last 10,000 revisions. Here each begins with a deletion whose events exceed the limit of a
+/// decoded response. The decoder needs 150 MiB to notice that.
+#[test]
+#[ignore = "night, alone: needs the server's binary"]
+fn many_mirrors_replay_a_large_deletion_at_once() {
+    let site = Site::start(1, &["--memory-bytes=1073741824", "--max-txn-ops=4000"]).unwrap();
+    let names = Vec::from_iter((0..6).map(|number| format!("k{number}")));
+    check(async {
+        set_hard_limit(&site.cluster)?;
+        for name in &names {
+            site.run(&format!("keyspace create {name}"))?;
+            let client = Client::new(&site.cluster.endpoints())?.with_keyspace(name);
+            for batch in 0..66 {
+                let entry = |number| pb::PutRequest {
+                    key: format!("/consul/kv/{batch}.{number}").into(),
+                    ..Default::default()
+                };
+                client.call::<_, ()>(kv::TXN, &puts((0..4_000).map(entry))).await?;
+            }
+            let write_others = |count: u32| {
+                site.run(&format!(
+                    "--keyspace={name} bench put --total={count} --warm-up=0s --value-size=1 --key-space=1"
+                ))
+            };
+            // The replay includes the deletion, but not the writes before it.
+            write_others(100)?;
+            site.run(&format!("--keyspace={name} del --prefix /consul/kv/"))?;
+            write_others(9_950)?;
+        }
+        Ok(())
+    });
+    let read = |name| {
+        let mut client = site.client(0);
+        move || client.read(&format!("catalog/services?dc={name}"))
+    };
+    std::thread::scope(|scope| {
+        for reader in Vec::from_iter(names.iter().map(|name| scope.spawn(read(name)))) {
+            reader.join().unwrap().unwrap();
+        }
+    });
+    ensure_peak_below(&site.cluster, 384).unwrap();
 }
 
 /// The events have 2.1 GB, on one stream and on 1,500.
