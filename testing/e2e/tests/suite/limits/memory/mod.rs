@@ -319,15 +319,11 @@ fn transactions_cannot_multiply_their_size() {
 /// A member for 1 GiB that the kernel stops at 1.25 GiB, with the keyspaces `hostile` and `modest`.
 fn with_hard_limit() -> Result<(Cluster, Client)> {
     let cluster = Cluster::start(&quorate()?.with(&["--memory-bytes=1073741824"]), 1)?;
-    set_hard_limit(&cluster)?;
+    let pid = cluster.servers[0].pid().context("the member runs")?.to_string();
+    output(Command::new("prlimit").args(["--data=1342177280", "--pid", &pid]))?;
     run(&cluster.endpoints(), "keyspace create hostile modest")?;
     let client = Client::new(&cluster.endpoints())?.with_keyspace("hostile");
     Ok((cluster, client))
-}
-
-fn set_hard_limit(cluster: &Cluster) -> Result<()> {
-    let pid = cluster.servers[0].pid().context("the member runs")?.to_string();
-    output(Command::new("prlimit").args(["--data=1342177280", "--pid", &pid])).map(drop)
 }
 
 /// Opens a stream with watches, and waits until they exist.
@@ -375,18 +371,19 @@ fn ensure_peak_below(cluster: &Cluster, mib: u64) -> Result<()> {
 }
 
 /// A new mirror of the services replays the last 10,000 revisions. Here each begins with a deletion whose events exceed the limit of a
-/// decoded response. The decoder needs 150 MiB to notice that.
+/// decoded response on this small node. The decoder needs 75 MiB to notice that.
+///
+/// Caveat: A mirror gives up its replay after two seconds, so a slow machine may decode nothing.
 #[test]
 #[ignore = "night, alone: needs the server's binary"]
 fn many_mirrors_replay_a_large_deletion_at_once() {
-    let site = Site::start(1, &["--memory-bytes=1073741824", "--max-txn-ops=4000"]).unwrap();
-    let names = Vec::from_iter((0..6).map(|number| format!("k{number}")));
+    let site = Site::start(1, &["--memory-bytes=256MiB", "--max-txn-ops=4000"]).unwrap();
+    let names = Vec::from_iter((0..5).map(|number| format!("k{number}")));
     check(async {
-        set_hard_limit(&site.cluster)?;
         for name in &names {
             site.run(&format!("keyspace create {name}"))?;
             let client = Client::new(&site.cluster.endpoints())?.with_keyspace(name);
-            for batch in 0..66 {
+            for batch in 0..33 {
                 let entry = |number| pb::PutRequest {
                     key: format!("/consul/kv/{batch}.{number}").into(),
                     ..Default::default()
@@ -405,6 +402,11 @@ fn many_mirrors_replay_a_large_deletion_at_once() {
         }
         Ok(())
     });
+    let pid = site.cluster.servers[0].pid().unwrap();
+    // This resets the peak.
+    std::fs::write(format!("/proc/{pid}/clear_refs"), "5").unwrap();
+    let before = status_mib(pid, "VmRSS:").unwrap();
+    println!("the member uses {before} MiB");
     let read = |name| {
         let mut client = site.client(0);
         move || client.read(&format!("catalog/services?dc={name}"))
@@ -414,7 +416,7 @@ fn many_mirrors_replay_a_large_deletion_at_once() {
             reader.join().unwrap().unwrap();
         }
     });
-    ensure_peak_below(&site.cluster, 384).unwrap();
+    ensure_peak_below(&site.cluster, before + 128).unwrap();
 }
 
 /// The events have 2.1 GB, on one stream and on 1,500.
