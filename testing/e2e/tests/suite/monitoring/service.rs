@@ -147,8 +147,14 @@ fn a_rate_limit_that_keeps_refusing_calls_is_a_problem_until_it_is_raised() {
                 let series = "quorate_keyspace_problem{keyspace=a,kind=rate_limited}";
                 ensure!(value(&cluster.servers[0], "/metrics", series)? == 1);
                 run(&third, "keyspace update a --rate-limit 100000")?;
-                shows(&third, "status", "No problems")?;
-                ensure!(json(run(&third, "keyspace show a -w json"))?["state"] == "ready");
+                // While a busy node sends no report, the status lacks its problems. So one look proves nothing.
+                let has_ended = || {
+                    let status = run(&third, "status").ok()?;
+                    let state = json(run(&third, "keyspace show a -w json")).ok()?;
+                    let is_calm = status.contains("No problems") && !status.contains("No report");
+                    (is_calm && state["state"] == "ready").then_some(())
+                };
+                wait_for("the end of the problem", TIMEOUT, has_ended)?;
                 Ok(())
             })();
             is_over.store(true, SeqCst);
