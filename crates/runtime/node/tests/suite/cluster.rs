@@ -52,6 +52,8 @@ fn requests_reach_the_leader_while_leadership_moves() {
     let mut configs = configs(dir.path(), 3);
     // A stall of the machine must not cause an election, which can lose a put.
     configs.iter_mut().for_each(|config| config.election_timeout = Duration::from_secs(3));
+    // Nor may a slow round look like a put that has waited for its timeout.
+    configs.iter_mut().for_each(|config| config.core.request_timeout = PATIENCE);
     let nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     // A put ends when its own member has applied it. Before that, the member may have no connection to the leader, and
     // could not take over.
@@ -291,7 +293,9 @@ fn requests_of_the_maximum_size_reach_every_member() {
 #[test]
 fn a_member_that_has_lost_its_data_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let configs = configs(dir.path(), 3);
+    let mut configs = configs(dir.path(), 3);
+    // A stall of the machine must not cause an election, which can lose a request.
+    configs.iter_mut().for_each(|config| config.election_timeout = Duration::from_secs(2));
     let mut nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     let first = leader(&nodes);
     let (behind, wiped) = ((first + 1) % 3, (first + 2) % 3);

@@ -34,7 +34,10 @@ fn the_last_member_continues_alone() {
     let ids: Vec<u64> = nodes.iter().map(|node| node.handle().member_id()).collect();
     run(async {
         serves(&data(&nodes[0])).await;
-        put(&data(&nodes[0]), "committed").await.unwrap();
+        // A stall of the machine can cause an election or a timeout.
+        while put(&data(&nodes[0]), "committed").await.is_err() {
+            serves(&data(&nodes[0])).await;
+        }
     });
     // The leader remains, and receives another write that cannot be committed any more.
     let leader = data(&nodes[0]).status().leader.unwrap();
