@@ -43,7 +43,12 @@ pub struct Issued {
 }
 
 /// A certificate authority.
-pub struct Authority(Issuer<'static, KeyPair>, SystemTime);
+pub struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    not_after: SystemTime,
+    /// Whether its certificate has the key identifier that we compute. Another program may have chosen a different one.
+    has_our_key_id: bool,
+}
 
 impl Authority {
     /// Creates an authority with a new key.
@@ -56,7 +61,7 @@ impl Authority {
         let certificate = params.self_signed(&key)?;
         let issued = Issued { certificate: certificate.pem(), key: key.serialize_pem() };
         let not_after = params.not_after.into();
-        Ok((Self(Issuer::new(params, key), not_after), issued))
+        Ok((Self { issuer: Issuer::new(params, key), not_after, has_our_key_id: true }, issued))
     }
 
     /// Reads an authority that [`Authority::create`] has created.
@@ -68,13 +73,18 @@ impl Authority {
         let certificate = parse(&files.certificate).ok_or(IssueError::OtherAuthority)?;
         let name = certificate.only_common_name().ok_or(IssueError::OtherAuthority)?;
         let params = authority(name, Duration::ZERO)?;
-        Ok(Self(Issuer::new(params, key), certificate.not_after()))
+        let id = params.key_identifier(&key);
+        Ok(Self {
+            issuer: Issuer::new(params, key),
+            not_after: certificate.not_after(),
+            has_our_key_id: certificate.encoded().windows(id.len()).any(|bytes| bytes == id),
+        })
     }
 
     /// The last moment at which the authority is valid, and with it the certificates that it has issued.
     #[must_use]
     pub fn not_after(&self) -> SystemTime {
-        self.1
+        self.not_after
     }
 
     /// Issues a certificate for these host names and IP addresses.
@@ -95,7 +105,7 @@ impl Authority {
             }
             Purpose::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
         };
-        self.sign(&params)
+        self.sign(params)
     }
 
     /// Issues the certificate of a client that may only use these keyspaces, or all of them if there is none. The
@@ -119,12 +129,14 @@ impl Authority {
             let unit = format!("{}{}", super::x509::KEYSPACES_PREFIX, keyspaces.join(","));
             params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, unit);
         }
-        self.sign(&params)
+        self.sign(params)
     }
 
-    fn sign(&self, params: &rcgen::CertificateParams) -> Result<Issued, IssueError> {
+    fn sign(&self, mut params: CertificateParams) -> Result<Issued, IssueError> {
+        // RFC 5280, 4.2.1.1, requires this identifier, and Python's clients check that. But OpenSSL refuses a wrong one.
+        params.use_authority_key_identifier_extension = self.has_our_key_id;
         let key = new_key()?;
-        let certificate = params.signed_by(&key, &self.0)?;
+        let certificate = params.signed_by(&key, &self.issuer)?;
         Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 
@@ -150,7 +162,7 @@ impl Authority {
             revoked_certs: revoked.collect::<Result<_, IssueError>>()?,
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        Ok(params.signed_by(&self.0)?.der().to_vec())
+        Ok(params.signed_by(&self.issuer)?.der().to_vec())
     }
 }
 

@@ -387,6 +387,32 @@ fn serial(url: &str, files: &Files) -> Result<String> {
     Ok(text[begin..].split("-----END").next().unwrap_or_default().to_owned())
 }
 
+/// Python's clients verify strictly. An authority from OpenSSL has another kind of key identifier than ours.
+#[test]
+#[ignore = "ci: needs the server's binary and openssl"]
+fn openssl_accepts_the_certificates_of_the_cert_command() {
+    let verify = |is_ours: bool| -> Result<()> {
+        let directory = tempfile::tempdir()?;
+        let run = |program: &Path, line: &str| {
+            e2e::shell::output(Command::new(program).args(line.split(' ')).current_dir(&directory))
+        };
+        let (ours, openssl) = (quorate()?.path, Path::new("openssl"));
+        if is_ours {
+            run(&ours, "cert ca --dir .")?;
+        } else {
+            run(
+                openssl,
+                "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 900 -subj /CN=other -keyout ca.key -out ca.crt",
+            )?;
+        }
+        run(&ours, "cert node n1 127.0.0.1 --dir .")?;
+        run(&ours, "cert client alice --dir .")?;
+        let strict = if is_ours { " -x509_strict" } else { "" };
+        run(openssl, &format!("verify{strict} -CAfile ca.crt n1.crt alice.crt")).map(drop)
+    };
+    e2e::shell::check(verify(true).and_then(|()| verify(false)));
+}
+
 #[test]
 #[ignore = "ci: needs the server's binary, etcdctl and openssl"]
 fn a_key_needs_no_public_part() {
