@@ -340,7 +340,7 @@ pub(crate) async fn snapshot(
 ) -> Result<(), Failure> {
     let (handle, _) = administer(&context, Some(json!({ "keyspace": short(&name) }))).await?;
     find(&handle, &name)?;
-    let client = context.api.own_client();
+    let client = context.api.own_client_in(&name);
     let outgoing = Outgoing::new(&client, Target::Keyspace(&name), Call::Snapshot);
     let open = || Rc::clone(&responses);
     let request = prost::Message::encode_to_vec(&crate::maintenance::SnapshotRequest { as_pages });

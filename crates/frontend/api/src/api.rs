@@ -178,18 +178,29 @@ impl Api {
         client
     }
 
-    /// Returns the client with which this node makes its own calls, locally or to other nodes.
+    /// Returns the client with which this node makes its own calls to other nodes. Calls in a keyspace need [`Api::own_client_in`].
     pub fn own_client(&self) -> Rc<Client> {
         let mut own = self.own_client.borrow_mut();
         own.take_if(|own| own.account.is_closed());
-        let create = || {
-            let described = ForwardedClient { is_node: true, ..Default::default() };
-            let mut client = self.forwarded_client(described);
-            // Its calls begin here, so this node may still forward them.
-            client.is_forwarded = false;
-            Rc::new(client)
-        };
-        Rc::clone(own.get_or_insert_with(create))
+        Rc::clone(own.get_or_insert_with(|| self.new_own_client(0)))
+    }
+
+    /// Creates a client with which this node makes its own calls in one keyspace, locally or through other nodes.
+    ///
+    /// Its memory counts for that keyspace. A tenant decides how large the responses are, so with a shared client it could have the calls for
+    /// all other keyspaces closed.
+    pub fn own_client_in(&self, keyspace: &str) -> Rc<Client> {
+        // A serving node keeps one account for each id of a connection. With this id, that is one for each keyspace, and not for each call.
+        let found = self.keyspaces.catalog().node.view().keyspace_named(keyspace);
+        self.new_own_client(found.ok().flatten().map_or(0, |keyspace| keyspace.id().0))
+    }
+
+    fn new_own_client(&self, connection: u64) -> Rc<Client> {
+        let described = ForwardedClient { is_node: true, connection, ..Default::default() };
+        let mut client = self.forwarded_client(described);
+        // Its calls begin here, so this node may still forward them.
+        client.is_forwarded = false;
+        Rc::new(client)
     }
 
     /// Returns the id that the next new keyspace will get. A connection can only become [outdated](Api::is_outdated) when this id changes.

@@ -71,9 +71,9 @@ impl Dispatcher {
         }
     }
 
-    /// A dispatcher for this node itself, which has all permissions and no rate limit.
+    /// A dispatcher for this node itself, which has all permissions and no rate limit. Its memory counts for the keyspace.
     pub fn of_node(api: &Rc<Api>, keyspace: &str) -> Self {
-        Self::new(api, &api.own_client(), Some(keyspace))
+        Self::new(api, &api.own_client_in(keyspace), Some(keyspace))
     }
 
     /// Replaces all options of later calls, including the token.

@@ -41,7 +41,7 @@ pub(super) async fn check_login(
         return Ok(());
     }
     // Try the login against the local copy. Its error is the one that the source would return, unless the users there have just changed.
-    let node = context.api.own_client();
+    let node = context.api.own_client_in(keyspace);
     let outgoing = Outgoing::new(&node, Target::Keyspace(keyspace), Call::Authenticate);
     Route::new(&context.api, &outgoing).exchange(request.clone()).await.map(drop)
 }

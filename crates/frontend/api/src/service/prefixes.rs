@@ -41,7 +41,7 @@ pub(crate) async fn list(
             .then(|| serde_json::json!({ "keyspace": crate::audit::short(&request.keyspace) }))
     });
     if let Some(name) = context.other_keyspace(&request.keyspace).await? {
-        let client = context.api.own_client();
+        let client = context.api.own_client_in(name);
         let outgoing = Outgoing::new(&client, Target::Keyspace(name), Call::PrefixList);
         return context.api.ask(&outgoing, &request).await;
     }

@@ -356,6 +356,27 @@ fn the_rate_limit_applies_to_clients_but_not_to_the_node() {
     });
 }
 
+/// The node reads for the services of each keyspace. A tenant decides how much that is.
+#[test]
+fn the_node_keeps_its_watch_when_it_reads_too_much_in_another_keyspace() {
+    run(async {
+        let node = TestNode::single().await;
+        node.create(team()).await;
+        let config = ApiConfig { client_memory_bytes: 16 << 20, ..ApiConfig::default() };
+        let frontend = TypedFrontend::start_with(&node, config);
+        let mut watch = watch_all(&Dispatcher::of_node(&frontend.api, "default")).await;
+        let greedy = Dispatcher::of_node(&frontend.api, "team");
+        greedy.put(&put("a", 1 << 20)).await.unwrap();
+        let mut held = Vec::new();
+        while let Ok(response) = greedy.range(&all()).await {
+            held.push(response);
+        }
+        assert!(held.len() >= 8, "{}", held.len());
+        frontend.connect("default").put(&put("a", 1)).await.unwrap();
+        assert_eq!(watch.next().await.unwrap().events.len(), 1);
+    });
+}
+
 #[test]
 fn a_watch_counts_as_a_stream_until_it_is_dropped() {
     run(async {
