@@ -221,6 +221,11 @@ impl Run {
 
     async fn step(&mut self, kind: Kind) -> Result<()> {
         let faults = self.site.calm.write().await;
+        let loses_disk = matches!(kind, Kind::Replace | Kind::BitRot);
+        if loses_disk {
+            // A keyspace that was created while a node was down or full has only two replicas at first. Its quorum needs both.
+            self.wait_for_replicas().await?;
+        }
         self.site.note(&format!("step begins: {kind}"));
         if kind == Kind::FullDisk {
             self.site.note_full_disk();
@@ -231,23 +236,27 @@ impl Run {
         }
         self.site.note(&format!("step has ended: {kind}"));
         drop(faults);
-        if matches!(kind, Kind::Replace | Kind::BitRot) {
-            // Like an operator, the run does not give up a further disk before all ranges have their replicas again.
-            aside(&self.site, |site| {
-                site.persist("the replicas of the replaced member", || {
-                    let top = json(site.run("top --once -w json"))?;
-                    ensure!(
-                        top["under_replicated"] == 0,
-                        "{} ranges lack one",
-                        top["under_replicated"]
-                    );
-                    Ok(())
-                })
-            })
-            .await?;
+        if loses_disk {
+            self.wait_for_replicas().await?;
         }
         sleep(Duration::from_millis(self.testbed.rng.below(CALM_MS_MAX))).await;
         Ok(())
+    }
+
+    /// Like an operator, the run gives up a disk only while all ranges have their replicas, and then waits until they have them again.
+    async fn wait_for_replicas(&self) -> Result<()> {
+        aside(&self.site, |site| {
+            site.persist("the missing replicas", || {
+                let top = json(site.run("top --once -w json"))?;
+                ensure!(
+                    top["under_replicated"] == 0,
+                    "{} ranges lack one",
+                    top["under_replicated"]
+                );
+                Ok(())
+            })
+        })
+        .await
     }
 
     /// Checks the processes and the progress between two steps, and takes a sample of the resources.
