@@ -1,7 +1,7 @@
 //! What the hostile tenant does with service discovery: through Consul's API, and with records that it writes through etcd's.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use http_body_util::BodyExt as _;
@@ -13,7 +13,7 @@ use simple_dns::{CLASS, Name, Packet, Question, TYPE};
 
 use super::plan::{Action, LARGE_BYTES};
 use super::tenant::Outcomes;
-use super::{PASSWORD, requests};
+use super::{CALL_TIMEOUT, PASSWORD, requests};
 use crate::rpc::Client;
 
 /// The memory for the large requests of one action. Further calls send small ones.
@@ -101,7 +101,13 @@ impl Agent {
         let check = json!({"HTTP": format!("http://{}/200", self.service), "Interval": "1s"});
         self.call("PUT agent/service/register", &json!({"Name": name, "Check": check}).to_string())
             .await?;
+        let registered = Instant::now();
         while self.call(&format!("GET health/service/{name}?passing"), "").await?[0].is_null() {
+            // The caller tries again, and reports this error if its time is over.
+            if registered.elapsed() > CALL_TIMEOUT / 2 {
+                let checks = self.call(&format!("GET health/checks/{name}"), "").await?;
+                bail!("the check has not passed: {checks}");
+            }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         self.call(&format!("PUT agent/service/deregister/{name}"), "").await.map(drop)
