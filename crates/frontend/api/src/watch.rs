@@ -375,6 +375,11 @@ fn charge_work(keyspace: &Keyspace, work: usize) {
     keyspace.node.rate().charge(Lane::Calls, Cost::of_rows(work / WORK_PER_ROW));
 }
 
+/// A step of the hub that takes this long, for example because of very long keys, is followed by an equal pause. A yield would give each
+/// other task only one turn, and a call needs dozens of them, so it would wait for dozens of such steps.
+const LONG_STEP: Duration = Duration::from_millis(20);
+const STEP_PAUSE_MAX: Duration = Duration::from_millis(250);
+
 /// Drives the hub of a frontend: reads old events for watchers that lag behind, and handles deadlines.
 pub(crate) async fn drive(keyspace: Rc<Keyspace>) {
     let watches = &keyspace.watches;
@@ -388,21 +393,27 @@ pub(crate) async fn drive(keyspace: Rc<Keyspace>) {
             watches.hub.borrow_mut().tick(watches.now());
             watches.notify(&keyspace, Ok(()));
         }
+        let mut pause = Duration::ZERO;
         let has_worked = behind && {
             let view = keyspace.node.view();
             let reads_history = watches.hub.borrow().counts().behind > 0;
             let began = watches.now();
             let read = watches.hub.borrow_mut().step(began, &view);
-            watches.has_published(
-                &keyspace,
-                if reads_history { Duration::ZERO } else { watches.now() - began },
-            );
+            let took = watches.now() - began;
+            watches.has_published(&keyspace, if reads_history { Duration::ZERO } else { took });
+            if took >= LONG_STEP {
+                pause = took.min(STEP_PAUSE_MAX);
+            }
             charge_work(&keyspace, watches.hub.borrow_mut().take_work());
             let done = *read.as_ref().unwrap_or(&false);
             watches.notify(&keyspace, read);
             done
         };
         let has_asked = send_queries(&keyspace).await;
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+            continue;
+        }
         if has_worked || has_asked || due {
             tokio::task::yield_now().await;
             continue;
