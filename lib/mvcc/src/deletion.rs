@@ -92,39 +92,61 @@ impl Deletion {
         (!is_named).then(|| Place { named: self.pieces[piece].place, piece, key: key.clone() })
     }
 
-    /// Passes the changes of the commit from `place` on to `take`, until that returns false. Returns the place of the next
-    /// change; `None` after the last one.
-    pub(crate) fn unfold(
-        &self,
-        levels: &Levels,
-        mut place: Place,
-        take: &mut dyn FnMut(Change) -> bool,
-    ) -> Result<Option<Place>, EngineError> {
-        let mut is_full = false;
-        loop {
-            let named = self.commit.changes.get(place.named);
-            match self.pieces.get(place.piece) {
-                Some(piece) if piece.place <= place.named || named.is_none() => {
-                    let mut keys =
-                        DeletedKeys::new(levels, self, [piece.span.from(&place.key)].into());
-                    while let Some(key) = keys.next()? {
-                        if is_full {
-                            return Ok(Some(Place { key, ..place }));
-                        }
-                        is_full = !take(Change { key, record: None, position: piece.position });
-                    }
-                    (place.piece, place.key) = (place.piece + 1, Bytes::new());
-                }
-                _ => match named {
-                    Some(_) if is_full => return Ok(Some(place)),
-                    Some(change) => {
-                        is_full = !take(change.clone());
-                        place.named += 1;
-                    }
-                    None => return Ok(None),
-                },
+    /// The changes of the commit from `place` on.
+    pub(crate) fn changes_from<'a>(
+        &'a self,
+        levels: &'a Levels,
+        place: Place,
+    ) -> Result<Changes<'a>, EngineError> {
+        let mut changes = Changes { levels, deletion: self, place, keys: None, head: None };
+        changes.head = changes.find()?;
+        Ok(changes)
+    }
+}
+
+/// All changes of a commit with span deletions, in the order of its operations.
+///
+/// A reader should keep this value between the parts of a commit. A new cursor can cost as much as all keys that are left: after
+/// an interrupted flush, it skips their tombstones in `Latest`. With a cursor for each part, the next flush would be quadratic.
+pub(crate) struct Changes<'a> {
+    levels: &'a Levels,
+    deletion: &'a Deletion,
+    /// The place of `head`.
+    place: Place,
+    /// The keys after `head` in its piece. `None` if the commit names `head`.
+    keys: Option<DeletedKeys<'a>>,
+    head: Option<Change>,
+}
+
+impl Changes<'_> {
+    /// The place of the next change; `None` after the last one.
+    pub(crate) fn place(&self) -> Option<&Place> {
+        self.head.as_ref().map(|_| &self.place)
+    }
+
+    /// The next change. After an error, this value must not be used.
+    pub(crate) fn next(&mut self) -> Result<Option<Change>, EngineError> {
+        let Some(change) = self.head.take() else { return Ok(None) };
+        self.place.named += usize::from(self.keys.is_none());
+        self.head = self.find()?;
+        Ok(Some(change))
+    }
+
+    /// Finds the next change, and moves the place to it.
+    fn find(&mut self) -> Result<Option<Change>, EngineError> {
+        let Self { levels, deletion, place, keys, .. } = self;
+        let named = deletion.commit.changes.get(place.named);
+        while let Some(piece) = deletion.pieces.get(place.piece)
+            && (piece.place <= place.named || named.is_none())
+        {
+            let open = || DeletedKeys::new(levels, deletion, [piece.span.from(&place.key)].into());
+            if let Some(key) = keys.get_or_insert_with(open).next()? {
+                place.key = key.clone();
+                return Ok(Some(Change { key, record: None, position: piece.position }));
             }
+            (place.piece, place.key, *keys) = (place.piece + 1, Bytes::new(), None);
         }
+        Ok(named.cloned())
     }
 }
 
@@ -246,5 +268,46 @@ impl<'a> DeletedKeys<'a> {
                 }
             });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::mem::MemEngine;
+    use crate::types::SpanDeletions;
+    use crate::{Batch, State};
+
+    /// One cursor prefetches all these keys, so only a second cursor would need the engine.
+    #[test]
+    fn a_reader_opens_one_cursor_for_all_parts_of_a_deletion() {
+        const KEYS: u8 = 10;
+        let engine = Arc::new(MemEngine::new());
+        let mut state = State::open(Arc::clone(&engine)).unwrap();
+        let batch = |index, commit| Batch {
+            index,
+            term: 1,
+            commit: Some(Arc::new(commit)),
+            ..Batch::default()
+        };
+        let put = |key| {
+            let record = Record::new(&[key], Revision(2), Revision(2), 1, b"", None);
+            Change { key: vec![key].into(), record: Some(record), position: 0 }
+        };
+        state.apply(batch(1, Commit::new(Revision(2), (0..KEYS).map(put).collect())));
+        let done = state.freeze().unwrap().run().unwrap();
+        drop(state.finish(done));
+        let spans = vec![DeletedSpan { place: 0, position: 0, span: KeySpan::all() }];
+        let all = SpanDeletions { spans, lease: None, keys: KEYS.into(), bytes: 0 };
+        let span_deletions = Some(Box::new(all));
+        state.apply(batch(2, Commit { span_deletions, ..Commit::new(Revision(3), Vec::new()) }));
+
+        let view = state.view();
+        let mut parts = view.events(Revision(3)..=Revision(3)).unwrap();
+        let first = parts.next().unwrap().unwrap();
+        assert!(first.continues);
+        engine.fail_reads(true);
+        let rest: usize = parts.map(|part| part.unwrap().changes.len()).sum();
+        assert_eq!(first.changes.len() + rest, usize::from(KEYS));
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::deletion::{Deletion, Place};
+use crate::deletion::{Changes, Deletion, Place};
 use crate::disk::Disk;
 use crate::engine::{EngineError, Table};
 use crate::error::ReadError;
@@ -94,11 +94,13 @@ pub struct Events<'a> {
     to: Revision,
     /// What is left from the last row that was read from the engine.
     row: VecDeque<EventCommit>,
+    /// What is left of a commit with span deletions, after one of its parts.
+    unfolding: Option<Changes<'a>>,
 }
 
 impl<'a> Events<'a> {
     pub(crate) fn new(levels: &'a Levels, from: impl Into<EventPosition>, to: Revision) -> Self {
-        Self { levels, next: from.into(), to, row: VecDeque::new() }
+        Self { levels, next: from.into(), to, row: VecDeque::new(), unfolding: None }
     }
 
     /// The position of the next part, for [`View::events_from`](crate::View::events_from).
@@ -189,18 +191,29 @@ impl<'a> Events<'a> {
         Ok(Some(Part { commit, continues: false }))
     }
 
-    fn unfold(&mut self, deletion: &Deletion) -> Result<Part, EngineError> {
+    fn unfold(&mut self, deletion: &'a Deletion) -> Result<Part, EngineError> {
         let EventPosition { offset, place, .. } = self.next.clone();
-        let mut skipped = if place.is_some() { 0 } else { offset };
-        let (mut changes, mut bytes) = (Vec::new(), 0);
-        let place = deletion.unfold(self.levels, place.unwrap_or_default(), &mut |change| {
-            if skipped == 0 {
-                bytes += memory_bytes(&change);
-                changes.push(change);
+        let mut rest = match (self.unfolding.take(), place) {
+            (Some(rest), _) => rest,
+            (None, Some(place)) => deletion.changes_from(self.levels, place)?,
+            (None, None) => {
+                let (mut all, mut skipped) =
+                    (deletion.changes_from(self.levels, Place::default())?, 0);
+                while skipped < offset && all.next()?.is_some() {
+                    skipped += 1;
+                }
+                all
             }
-            skipped = skipped.saturating_sub(1);
-            bytes < PART_BYTES
-        })?;
+        };
+        let (mut changes, mut bytes) = (Vec::new(), 0);
+        while bytes < PART_BYTES
+            && let Some(change) = rest.next()?
+        {
+            bytes += memory_bytes(&change);
+            changes.push(change);
+        }
+        let place = rest.place().cloned();
+        self.unfolding = place.is_some().then_some(rest);
         let (revision, continues) = (deletion.commit.revision, place.is_some());
         self.next = match continues {
             true => EventPosition { revision, offset: offset + changes.len() as u64, place },
