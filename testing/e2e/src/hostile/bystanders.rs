@@ -1,8 +1,9 @@
 //! A second tenant and the administrator. At each node, they use every kind of resource that they share with the hostile
 //! tenant. Like the clients of etcd, they retry a call that has failed, but they stay with their node.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -81,14 +82,15 @@ pub(super) struct Bystanders {
     /// Each returns its number of calls, and its slowest one.
     clients: JoinSet<Result<(usize, Duration, String)>>,
     must_stop: Arc<AtomicBool>,
-    attempts: Arc<AtomicUsize>,
+    /// The number of failed attempts, by their call and their error.
+    failures: Arc<Mutex<BTreeMap<String, usize>>>,
 }
 
 impl Bystanders {
     pub(super) async fn start(nodes: &Nodes) -> Result<Self> {
         use Call::{Count, Discover, Keyspaces, Lease, List, Login, Put, Resolve, Snapshot, Watch};
         let mut all =
-            Self { clients: JoinSet::new(), must_stop: Arc::default(), attempts: Arc::default() };
+            Self { clients: JoinSet::new(), must_stop: Arc::default(), failures: Arc::default() };
         all.clients.spawn(hold_lock(nodes.agent(1, KEYSPACE), Arc::clone(&all.must_stop)));
         let of_tenant = &[Put, List, Count, Watch, Lease, Login, Snapshot, Discover, Resolve][..];
         for (keyspace, calls) in
@@ -97,7 +99,7 @@ impl Bystanders {
             let token = nodes.login(keyspace, "root").await?;
             for node in 0..nodes.urls.len() {
                 let client = nodes.connect(node, keyspace)?.with_token(Some(&token));
-                let (must_stop, attempts) = (Arc::clone(&all.must_stop), Arc::clone(&all.attempts));
+                let (must_stop, failures) = (Arc::clone(&all.must_stop), Arc::clone(&all.failures));
                 let (calls, nodes, token) = (calls.to_vec(), nodes.clone(), token.clone());
                 let agent = nodes.agent(node, keyspace);
                 all.clients.spawn(async move {
@@ -115,9 +117,13 @@ impl Bystanders {
                                 Put => nodes.connect(node, keyspace)?.with_token(Some(&token)),
                                 _ => client.clone(),
                             };
-                            let attempt = |_| {
-                                attempts.fetch_add(1, SeqCst);
-                                execute(&client, &agent, call)
+                            let count = |error: &anyhow::Error| {
+                                let kind = format!("{call:?}: {:.100}", format!("{error:#}"));
+                                let mut failures = failures.lock().expect("no client panics");
+                                *failures.entry(kind).or_default() += 1;
+                            };
+                            let attempt = |_| async {
+                                execute(&client, &agent, call).await.inspect_err(count)
                             };
                             retry(CALL_TIMEOUT, attempt).await.context(what.clone())?;
                             let took = began.elapsed();
@@ -143,8 +149,8 @@ impl Bystanders {
         let calls: usize = all.iter().map(|(calls, ..)| calls).sum();
         let (_, slowest, what) =
             all.into_iter().max_by_key(|(_, took, _)| *took).context("no client")?;
-        let retried = self.attempts.load(SeqCst) - calls;
-        Ok(format!("{calls} calls, {retried} retried, the slowest {slowest:.1?} ({what})"))
+        let failures = self.failures.lock().expect("no client panics");
+        Ok(format!("{calls} calls, the slowest {slowest:.1?} ({what}), retries: {failures:?}"))
     }
 }
 
