@@ -624,6 +624,55 @@ fn a_deletion_fits_on_a_full_disk_when_it_is_compacted() {
     assert_eq!(restarted.view().hash().unwrap(), state.view().hash().unwrap());
 }
 
+/// The interrupted flush leaves tombstones in `Latest`, which each new cursor must skip.
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn the_flush_of_a_large_deletion_stays_linear_after_an_interruption() {
+    const KEYS: u8 = 64;
+    // Each key fills one part of the deletion's events.
+    const KEY_BYTES: u64 = 1 << 20;
+    let disk = SimDisk::new(9);
+    let options = EngineOptions { cache_bytes: 1 << 20, ..EngineOptions::default() };
+    let engine = Arc::new(LsmEngine::open(disk.clone(), Path::new(DIR), options).unwrap());
+    let batch = |index, commit| Batch {
+        index,
+        term: 1,
+        commit: Some(Arc::new(commit)),
+        ..Batch::default()
+    };
+    let mut random = SplitMix64::new(9);
+    let put = |_| {
+        let key: Bytes = (0..KEY_BYTES / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+        let record = Record::new(&key, Revision(2), Revision(2), 1, b"", None);
+        Change { key, record: Some(record), position: 0 }
+    };
+    let limits = Limits { flush_write_bytes: 2 << 20, ..Limits::default() };
+    let mut state = State::open_with(Arc::clone(&engine), limits).unwrap();
+    state.apply(batch(1, Commit::new(Revision(2), (0..KEYS).map(put).collect())));
+    let done = state.freeze().unwrap().in_one_write().run().unwrap();
+    drop(state.finish(done));
+
+    let all_bytes = u64::from(KEYS) * KEY_BYTES;
+    let spans = vec![mvcc::DeletedSpan { place: 0, position: 0, span: KeySpan::all() }];
+    let all = mvcc::SpanDeletions { spans, lease: None, keys: KEYS.into(), bytes: all_bytes };
+    let deletion =
+        Commit { span_deletions: Some(Box::new(all)), ..Commit::new(Revision(3), Vec::new()) };
+    state.apply(batch(2, deletion.clone()));
+    disk.set_capacity_bytes(Some(disk.used_bytes() + 7 * all_bytes / 2));
+    assert!(matches!(state.freeze().unwrap().run(), Err(EngineError::Full { .. })));
+    disk.set_capacity_bytes(None);
+    let left = rows(&engine.snapshot().unwrap(), Table::Latest, &KeySpan::all(), false).unwrap();
+    assert!(left.len() < usize::from(KEYS / 2), "{} keys have no tombstone", left.len());
+
+    let mut restarted = State::open(engine).unwrap();
+    restarted.apply(batch(2, deletion));
+    let limit = mvcc::engine::ReadLimit::new(usize::MAX);
+    restarted.freeze().unwrap().run().unwrap();
+    let factor = limit.used_bytes() / all_bytes;
+    // Each of these rows needs a seek, so the factor is 59. With a cursor for each part it was 153, and grew with the keys.
+    assert!(factor < 100, "the flush has read the keys {factor} times");
+}
+
 #[test]
 fn a_write_that_is_much_larger_than_its_table_has_few_files() {
     let dir = tempfile::tempdir().unwrap();
