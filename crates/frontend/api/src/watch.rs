@@ -375,8 +375,10 @@ fn charge_work(keyspace: &Keyspace, work: usize) {
     keyspace.node.rate().charge(Lane::Calls, Cost::of_rows(work / WORK_PER_ROW));
 }
 
-/// A step of the hub that takes this long, for example because of very long keys, is followed by an equal pause. A yield would give each
+/// A step that reads the history for this long, for example because of very long keys, is followed by an equal pause. A yield would give each
 /// other task only one turn, and a call needs dozens of them, so it would wait for dozens of such steps.
+///
+/// Steps for new commits have no pause. They slow the writers instead, and a pause would look like spare time to that backpressure.
 const LONG_STEP: Duration = Duration::from_millis(20);
 const STEP_PAUSE_MAX: Duration = Duration::from_millis(250);
 
@@ -401,7 +403,7 @@ pub(crate) async fn drive(keyspace: Rc<Keyspace>) {
             let read = watches.hub.borrow_mut().step(began, &view);
             let took = watches.now() - began;
             watches.has_published(&keyspace, if reads_history { Duration::ZERO } else { took });
-            if took >= LONG_STEP {
+            if reads_history && took >= LONG_STEP {
                 pause = took.min(STEP_PAUSE_MAX);
             }
             charge_work(&keyspace, watches.hub.borrow_mut().take_work());
