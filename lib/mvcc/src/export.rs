@@ -60,6 +60,7 @@ impl Kind {
 }
 
 /// The part of the state that is being exported.
+#[expect(clippy::large_enum_variant, reason = "an export has only one")]
 enum Stage<'a> {
     Mark,
     Versions(History<'a>),
