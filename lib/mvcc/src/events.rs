@@ -197,15 +197,16 @@ impl<'a> Events<'a> {
             (Some(rest), _) => rest,
             (None, Some(place)) => deletion.changes_from(self.levels, place)?,
             (None, None) => {
-                let (mut all, mut skipped) =
-                    (deletion.changes_from(self.levels, Place::default())?, 0);
+                let mut all = deletion.changes_from(self.levels, Place::default())?;
+                let mut skipped = 0;
                 while skipped < offset && all.next()?.is_some() {
                     skipped += 1;
                 }
                 all
             }
         };
-        let (mut changes, mut bytes) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut bytes = 0;
         while bytes < PART_BYTES
             && let Some(change) = rest.next()?
         {
