@@ -47,13 +47,14 @@ impl Cluster {
         if self.plan.seed % OUTAGE_ONE_IN != 1 || self.plan.profile.support == Support::Timers {
             return Ok(());
         }
+        // This comes first, because an operator's request to delete a keyspace may still be on its way.
+        self.fit_delays_to_timeouts()?;
         let Some(catalog) = self.leader().and_then(|id| self.catalog(id)) else { return Ok(()) };
         let mut keyspaces = Vec::new();
         for keyspace in catalog.keyspaces()? {
             let record = catalog.records().keyspace(KeyspaceId(keyspace.id)).map_err(unreadable)?;
             keyspaces.extend(record.map(|record| (keyspace, record.name)));
         }
-        self.fit_delays_to_timeouts()?;
         let mut nodes = self.running();
         let mut victims = Vec::new();
         for _ in 0..=self.pick(nodes.len()) {
