@@ -70,11 +70,15 @@ pub(crate) fn versions_prefix(key: &[u8]) -> BytesMut {
 fn put_versions_prefix(row: &mut BytesMut, key: &[u8]) {
     // Few keys have a zero, and `contains` is much faster than a loop.
     if key.contains(&0) {
-        for part in key.split_inclusive(|&byte| byte == 0) {
-            row.put_slice(part);
-            if part.ends_with(&[0]) {
-                row.put_u8(0xff);
-            }
+        // A key may consist of a million zeros, so the loop neither branches nor appends. It skips the byte after each zero.
+        let start = row.len();
+        let zeros: usize = key.iter().map(|&byte| usize::from(byte == 0)).sum();
+        row.resize(start + key.len() + zeros, 0xff);
+        let escaped = &mut row[start..];
+        let mut at = 0;
+        for &byte in key {
+            escaped[at] = byte;
+            at += 1 + usize::from(byte == 0);
         }
     } else {
         row.put_slice(key);

@@ -153,19 +153,33 @@ impl Query {
     /// [`Error::Compacted`]; [`Error::TimeoutWaitAppliedIndex`] if the view is too old; [`Error::RangeChanged`] after a split or
     /// a merge; errors of the view.
     pub fn answer(&self, view: &View, limits: &Limits) -> Result<Answer, Error> {
-        self.answer_within(view, limits, usize::MAX)
+        self.answer_counted(view, limits, &RowCounter::new(usize::MAX))
     }
 
     /// Like [`Query::answer`], for a thread that others wait for. Returns `None` if that takes too long, or if the answer exceeds
     /// [`SMALL_QUERY_BYTES`].
+    ///
+    /// `work_bytes` is the work for earlier queries that have kept the thread busy without a break. This query adds the bytes that it
+    /// reads, even if it returns `None`. Above [`Limits::bytes_at_once`] it does not begin.
     #[must_use]
-    pub fn answer_if_small(&self, view: &View, limits: &Limits) -> Option<Result<Answer, Error>> {
+    pub fn answer_if_small(
+        &self,
+        view: &View,
+        limits: &Limits,
+        work_bytes: &mut u64,
+    ) -> Option<Result<Answer, Error>> {
+        if *work_bytes > limits.bytes_at_once as u64 {
+            return None;
+        }
         // A hash reads megabytes of values for an answer of a few bytes, and the counter sees only their keys.
         if matches!(self.kind, Some(QueryKind::Hash(_))) {
             return None;
         }
         let budget = Budget::new(limits);
-        let result = self.answer_within(view, limits, limits.rows_at_once);
+        let counter = RowCounter::new(limits.rows_at_once);
+        let result = self.answer_counted(view, limits, &counter);
+        // The budget sees only the reads of the engine, and the counter also those of the memtables.
+        *work_bytes += budget.used_bytes() + counter.bytes.load(Relaxed) as u64;
         if budget.is_exhausted() {
             return None;
         }
@@ -198,7 +212,7 @@ impl Query {
             return None;
         }
         let Some(QueryKind::Events(query)) = &self.kind else {
-            return self.answer_if_small(view, limits)?.ok();
+            return self.answer_if_small(view, limits, &mut 0)?.ok();
         };
         self.check(view).ok()?;
         let budget = Budget::new(limits);
@@ -206,7 +220,7 @@ impl Query {
         let is_enough = |read_bytes| {
             read_bytes > DIRECT_PAGE_BYTES || budget.used_bytes() > limits.bytes_at_once as u64 / 2
         };
-        let counter = Arc::new(RowCounter { rows: 0.into(), rows_max: usize::MAX });
+        let counter = RowCounter::new(usize::MAX);
         let page = query.answer_until(&view.monitored(counter.clone()), is_enough).ok()?;
         Some(Answer {
             rows: counter.rows.load(Relaxed) as u64,
@@ -214,13 +228,12 @@ impl Query {
         })
     }
 
-    fn answer_within(
+    fn answer_counted(
         &self,
         view: &View,
         limits: &Limits,
-        rows_max: usize,
+        counter: &Arc<RowCounter>,
     ) -> Result<Answer, Error> {
-        let counter = Arc::new(RowCounter { rows: 0.into(), rows_max });
         let kind = self.evaluate(&view.monitored(counter.clone()), limits)?;
         Ok(Answer { rows: counter.rows.load(Relaxed) as u64, kind: Some(kind) })
     }
@@ -253,14 +266,56 @@ impl Answer {
     }
 }
 
-/// Counts the rows that a view visits, and stops its scans at a limit.
+/// Counts the rows that a view visits and their size, and stops its scans at a limit.
 struct RowCounter {
     rows: AtomicUsize,
+    bytes: AtomicUsize,
     rows_max: usize,
+}
+
+impl RowCounter {
+    fn new(rows_max: usize) -> Arc<Self> {
+        Arc::new(Self { rows: 0.into(), bytes: 0.into(), rows_max })
+    }
 }
 
 impl Monitor for RowCounter {
     fn visit(&self, bytes: usize) -> bool {
+        self.bytes.fetch_add(bytes, Relaxed);
         self.rows.fetch_add(1 + bytes / ROW_BYTES, Relaxed) < self.rows_max
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use mvcc::engine::mem::MemEngine;
+    use mvcc::{Batch, Change, Commit, Record, State};
+
+    use super::*;
+
+    /// Each of these answers is too large, but the replica knows that only after it has read the event.
+    #[test]
+    fn queries_that_were_not_small_count_for_the_next_ones() {
+        let key = Bytes::from(vec![0; 1 << 20]);
+        let revision = Revision(2);
+        let record = Some(Record::new(&key, revision, revision, 1, b"", None));
+        let commit = Commit::new(revision, vec![Change { key, record, position: 0 }]);
+        let mut state = State::open(MemEngine::new().into()).unwrap();
+        state.apply(Batch { index: 1, commit: Some(commit.into()), ..Batch::default() });
+        let events = |from: Revision| {
+            let query =
+                EventsQuery { from: from.into(), to: 2, must_advance: true, ..Default::default() };
+            Query::from(query)
+        };
+        let limits = Limits::default();
+        let mut work_bytes = 0;
+        let mut is_small =
+            |from| events(from).answer_if_small(&state.view(), &limits, &mut work_bytes).is_some();
+
+        assert!(!is_small(revision) && is_small(revision.next()));
+        assert!((0..100).all(|_| !is_small(revision)));
+        assert!(!is_small(revision.next()), "even a query without events must go to a worker");
+        assert!(work_bytes < 2 * limits.bytes_at_once as u64, "{work_bytes} bytes were read");
     }
 }

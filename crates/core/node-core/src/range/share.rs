@@ -8,7 +8,8 @@
 //! A request can be much more work than its size shows. So a range also stops for this turn when its evaluations have read
 //! as many bytes as one request may ([`keyspace::Limits::bytes_at_once`]), even if it is alone. Heartbeats leave in time.
 //!
-//! The data ranges of a split keyspace have one share together, but each may process one request in a turn.
+//! The data ranges of a split keyspace have one share together, but each may process one request in a turn. Their small
+//! queries may read as many bytes again in a turn. Further ones go to the worker threads.
 //!
 //! A response can be much larger than its request, too, and waits in the core until it is confirmed. While a range holds
 //! [`HELD_BYTES_MAX`] of them, it evaluates nothing. The limits for the keyspace and for the node are in [`flight`](super::flight).

@@ -182,9 +182,13 @@ impl<E: Engine> Shard<E> {
                 self.postpone_query(now, from, asked)
             }
             Some(view) if asked.is_large => self.answer_in_worker(now, from, asked, view)?,
-            // If the answer is not small, the sender must first find room in its window for large queries.
+            // If the answer is not small, the sender must first find room in its window for large queries. The same holds when the
+            // keyspace has used its share of this turn: one frame can bring hundreds of queries that are each just small enough.
             Some(view) => {
-                let answer = asked.query.answer_if_small(&view, &self.shared.config.machine.limits);
+                let keyspace = self.groups[range].first_range();
+                let used = &mut self.shared.writes.shares.entry(keyspace).or_default().query_bytes;
+                let answer =
+                    asked.query.answer_if_small(&view, &self.shared.config.machine.limits, used);
                 self.reply_to_query(now, from, id, answer.map_or(Reply::Large, Reply::Done));
             }
         }

@@ -66,6 +66,8 @@ pub(crate) enum Recipient {
 pub(crate) struct TurnUsage {
     pub(crate) requests: u64,
     pub(crate) work_bytes: u64,
+    /// The work for small queries. It counts separately, so that readers cannot stop the writes.
+    pub(crate) query_bytes: u64,
 }
 
 /// What a shard keeps for all split keyspaces.
