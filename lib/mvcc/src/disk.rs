@@ -10,7 +10,7 @@
 //! mark, all reads also look into `Versions`.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 
@@ -39,6 +39,7 @@ pub(crate) struct Disk {
     pub(crate) newest: Revision,
     /// Each read of `Latest` must end before these keys.
     pub(crate) staged: Option<Staged>,
+    row_bytes: OnceLock<u64>,
 }
 
 /// A version that a cursor has found; without a record it is a tombstone.
@@ -61,7 +62,23 @@ impl Disk {
             None => mark.revision,
         };
         let staged = Staged::load(&*snapshot)?;
-        Ok(Self { snapshot, mark, newest: pending.max(mark.revision), staged })
+        Ok(Self {
+            snapshot,
+            mark,
+            newest: pending.max(mark.revision),
+            staged,
+            row_bytes: OnceLock::new(),
+        })
+    }
+
+    /// See [`State::row_bytes`](crate::State::row_bytes). Only the first call reads the engine.
+    pub(crate) fn row_bytes(&self) -> Result<u64, EngineError> {
+        if let Some(&bytes) = self.row_bytes.get() {
+            return Ok(bytes);
+        }
+        let tables = Table::ALL.into_iter().map(|table| self.snapshot.row_bytes(table, &[], None));
+        let bytes = tables.sum::<Result<u64, _>>()?.saturating_sub(self.staged_bytes()?);
+        Ok(*self.row_bytes.get_or_init(|| bytes))
     }
 
     /// Whether a read at `at` only needs `Latest`.

@@ -25,6 +25,7 @@ pub struct Job<E: Engine> {
     pub(crate) limits: Limits,
     pub(crate) kind: Kind,
     pub(crate) reader: Reader,
+    pub(crate) is_measuring: bool,
 }
 
 pub(crate) enum Kind {
@@ -65,6 +66,13 @@ impl<E: Engine> Job<E> {
     pub fn in_one_write(mut self) -> Self {
         self.limits.flush_write_bytes = usize::MAX;
         self
+    }
+
+    /// Lets the job determine the new [`State::row_bytes`](crate::State::row_bytes), so that the thread of the state need not. An engine
+    /// with long keys may read megabytes for that.
+    #[must_use]
+    pub fn measuring(self) -> Self {
+        Self { is_measuring: true, ..self }
     }
 
     /// Makes a flush smaller after [`EngineError::Full`]: it omits all versions that the state has compacted by now,
@@ -139,6 +147,9 @@ impl<E: Engine> Job<E> {
     fn done(&self, snapshot: Box<dyn Snapshot>, mark: Mark) -> Result<Done, EngineError> {
         let disk = Disk::load(snapshot)?;
         assert_eq!(disk.mark, mark, "another writer changed the engine");
+        if self.is_measuring {
+            disk.row_bytes()?;
+        }
         Ok(Done { ticket: self.ticket.clone(), disk })
     }
 }

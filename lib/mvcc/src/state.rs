@@ -224,12 +224,12 @@ impl<E: Engine> State<E> {
 
     /// The uncompressed size of the state's rows in the engine, in bytes. [Staged](crate::staging) keys do not count.
     ///
+    /// The first call after a job reads the engine, unless the job was [measuring](Job::measuring).
+    ///
     /// # Errors
     /// Those of the engine.
     pub fn row_bytes(&self) -> Result<u64, EngineError> {
-        let disk = &self.now.levels.disk;
-        let tables = Table::ALL.into_iter().map(|table| disk.snapshot.row_bytes(table, &[], None));
-        Ok(tables.sum::<Result<u64, _>>()?.saturating_sub(disk.staged_bytes()?))
+        self.now.levels.disk.row_bytes()
     }
 
     /// Applies one log entry in memory and publishes it to readers atomically.
@@ -399,7 +399,16 @@ impl<E: Engine> State<E> {
         let running = self.job.replace(ticket.clone());
         assert!(running.is_none(), "a state has one job at a time");
         let (engine, disk) = (Arc::clone(&self.engine), Arc::clone(&self.now.levels.disk));
-        Job { engine, ticket, disk, mark, limits: self.limits, kind, reader: self.reader() }
+        Job {
+            engine,
+            ticket,
+            disk,
+            mark,
+            limits: self.limits,
+            kind,
+            reader: self.reader(),
+            is_measuring: false,
+        }
     }
 
     fn replace(&mut self, now: Published) {

@@ -323,9 +323,11 @@ impl<E: Engine> Shard<E> {
         range: RangeId,
         create: impl FnOnce(&mut State<E>) -> Option<Job<Partition<E>>>,
     ) -> Option<(RangeId, Job<Partition<E>>)> {
-        let state = self.groups.get_mut(range).expect("the range is awake").machine.state_mut();
+        let group = self.groups.get_mut(range).expect("the range is awake");
+        let reports_size = group.reports_size();
+        let state = group.machine.state_mut();
         let partition = state.engine().number();
-        let job = create(state)?;
+        let job = create(state).map(|job| if reports_size { job.measuring() } else { job })?;
         assert!(!self.backlog.superseded.contains(&partition), "a partition in use is not cleared");
         let is_only_job = self.backlog.busy.insert(partition);
         assert!(is_only_job, "a partition has one job at a time");

@@ -2,7 +2,7 @@
 //!
 //! To measure the rows of a range, the core reads the index of every file that contains some. That is too slow after each
 //! memtable flush of a thousand ranges. So it keeps an upper bound, and measures only when the bound reaches the quota, or
-//! when an operator asks.
+//! when an operator asks. The leader of a data range always needs the exact size, so its jobs measure on their own thread.
 //!
 //! No size here includes what the range [keeps](mvcc::protected) for a backup. That has its own limit.
 
@@ -12,6 +12,7 @@ use multiraft::RangeId;
 use mvcc::engine::Engine;
 use mvcc::{ReadError, State};
 use proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use raft::RoleKind;
 
 use crate::range::Group;
 use crate::{ENGINE_BYTES_A_BYTE, Shard};
@@ -49,6 +50,11 @@ impl<E: Engine> Group<E> {
     pub(crate) fn memtable_bytes(&self) -> u64 {
         let state = self.machine.state();
         state.memtable_bytes().saturating_sub(state.protected_memtable_bytes()) as u64
+    }
+
+    /// Whether the range tells its sequencer its exact size after each job.
+    pub(crate) fn reports_size(&self) -> bool {
+        self.is_data_range() && self.role == RoleKind::Leader
     }
 
     /// The size of the rows and the memtables, in bytes.

@@ -674,6 +674,31 @@ fn the_flush_of_a_large_deletion_stays_linear_after_an_interruption() {
 }
 
 #[test]
+fn after_a_measuring_job_the_size_costs_no_read() {
+    let engine = LsmEngine::open(SimDisk::new(9), Path::new(DIR), EngineOptions::default());
+    let engine = Arc::new(engine.unwrap());
+    let open = |number| State::open(Partition::new(Arc::clone(&engine), number).into()).unwrap();
+    // The states share their files, so the engine must search for the end of a partition.
+    let mut states = [1, 2].map(open);
+    let jobs = states.each_mut().map(|state| {
+        let key = Bytes::from_static(b"key");
+        let record = Some(Record::new(&key, Revision(2), Revision(2), 1, b"", None));
+        let commit = Commit::new(Revision(2), vec![Change { key, record, position: 0 }]);
+        state.apply(Batch { index: 1, term: 1, commit: Some(commit.into()), ..Batch::default() });
+        state.freeze().unwrap()
+    });
+    let [plain, measuring] = jobs;
+    let done = mvcc::run_together(&[plain, measuring.measuring()]).unwrap();
+    let measure = |(mut state, done): (State<_>, _)| {
+        drop(state.finish(done));
+        let limit = mvcc::engine::ReadLimit::new(usize::MAX);
+        (state.row_bytes().unwrap(), limit.used_bytes() > 0)
+    };
+    let sizes: Vec<_> = states.into_iter().zip(done).map(measure).collect();
+    assert_eq!(sizes, [(sizes[1].0, true), (sizes[0].0, false)]);
+}
+
+#[test]
 fn a_write_that_is_much_larger_than_its_table_has_few_files() {
     let dir = tempfile::tempdir().unwrap();
     let options = EngineOptions { file_bytes_min: 4 << 10, ..EngineOptions::default() };
