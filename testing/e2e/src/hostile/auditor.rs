@@ -49,6 +49,9 @@ struct Worst {
     /// The samples that have led to it.
     uncharged_samples: VecDeque<Sample>,
     step_seconds: f64,
+    /// These two explain why other clients have lost their connections.
+    open_files: f64,
+    displaced: f64,
 }
 
 /// The memory of a node at one moment.
@@ -100,6 +103,8 @@ impl Auditor {
         let real_mib = most(|one| one.real_mib);
         let uncharged_mib = most(|one| one.uncharged_mib);
         let step_seconds = most(|one| one.step_seconds);
+        let open_files = most(|one| one.open_files);
+        let displaced = most(|one| one.displaced);
         ensure!(real_mib > 0.0, "the auditor has no sample");
         for Worst { uncharged_mib, uncharged_samples, .. } in &all {
             let samples: Vec<_> = uncharged_samples.iter().map(Sample::to_string).collect();
@@ -115,7 +120,8 @@ impl Auditor {
             "a step on a shared thread has taken {step_seconds:.1} s"
         );
         Ok(format!(
-            "{uncharged_mib:.0} MiB above twice the charges, steps of up to {step_seconds:.1} s"
+            "{uncharged_mib:.0} MiB above twice the charges, steps of up to {step_seconds:.1} s, {open_files} open files, \
+             {displaced} displaced connections"
         ))
     }
 }
@@ -140,6 +146,9 @@ fn observe(pid: u32, port: u16, must_stop: &AtomicBool) -> Worst {
         worst.real_mib = worst.real_mib.max(real_mib);
         worst.step_seconds =
             values(&page, "quorate_longest_step_seconds{").fold(worst.step_seconds, f64::max);
+        let files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten();
+        worst.open_files = worst.open_files.max(files.map(|_| 1.0).sum());
+        worst.displaced = values(&page, "quorate_displaced_connections_total").sum();
         recent.push_back(Sample { at: began.elapsed(), real_mib, charges_mib });
         if recent.len() > SAMPLES_SHOWN {
             recent.pop_front();

@@ -95,6 +95,13 @@ fn many_random_plans() {
     check(seeds(1, &[], 150).and_then(run));
 }
 
+/// Watches read the old events of 72 ranges, whose keys are mostly zeros. A core thread once tried all their queries in one step.
+#[test]
+#[ignore = "night, alone: takes minutes"]
+fn watches_read_long_keys_from_many_ranges() {
+    check(run([("old events".into(), Plan::draw(443_610_300_000, &[], 150 << 20))]));
+}
+
 /// A key counts three times for the quota, and more often with zeros or a lease.
 ///
 /// Each of the three plans takes five minutes, so the seed selects one. `QUORATE_ROUNDS=3` runs all.
