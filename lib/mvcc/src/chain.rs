@@ -15,8 +15,12 @@
 use bytes::Bytes;
 
 use crate::arena::{Arena, Id};
+use crate::engine::ReadLimit;
 use crate::index::{Index, Node};
 use crate::types::KeySpan;
+
+/// What a skipped key costs for a [`ReadLimit`], in addition to its length.
+const SKIPPED_KEY_BYTES: usize = 64;
 
 /// One version of a key.
 pub(crate) struct Version<V> {
@@ -146,6 +150,8 @@ impl<'a, V> Newest<'a, V> {
                 self.here = Some((here, version));
                 return;
             }
+            // Nobody else sees this work. A cursor cannot fail, so it continues, and the owner of the limit notices the excess later.
+            let _exceeded = ReadLimit::count(SKIPPED_KEY_BYTES + here.key().len());
             node = self.after(here);
         }
     }
@@ -196,6 +202,15 @@ mod tests {
             cursor.advance();
         }
         seen
+    }
+
+    #[test]
+    fn skipped_keys_count_for_a_limit_but_do_not_end_the_scan() {
+        let limit = ReadLimit::new(0);
+        assert_eq!(newest(&KeySpan::all(), 100, false).len(), 3);
+        assert!(!limit.is_exceeded());
+        assert_eq!(newest(&KeySpan::all(), 1, false), [(Bytes::from("hot"), 1)]);
+        assert_eq!(limit.used_bytes(), 2 * (SKIPPED_KEY_BYTES as u64 + 1));
     }
 
     #[test]

@@ -35,7 +35,7 @@ impl ReadLimit {
         self.bytes_max.abs_diff(LEFT_BYTES.get().unwrap_or(self.bytes_max))
     }
 
-    /// Whether a read has failed because of the limit.
+    /// Whether the limit is exceeded. Then a read may have failed.
     #[must_use]
     pub fn is_exceeded(&self) -> bool {
         LEFT_BYTES.get().is_some_and(|left| left < 0)
