@@ -186,7 +186,8 @@ impl<E: Engine> Shard<E> {
             // keyspace has used its share of this turn: one frame can bring hundreds of queries that are each just small enough.
             Some(view) => {
                 let keyspace = self.groups[range].first_range();
-                let used = &mut self.shared.writes.shares.entry(keyspace).or_default().query_bytes;
+                let share = self.shared.writes.shares.entry(keyspace).or_default();
+                let used = share.query_bytes(asked.query.is_urgent);
                 let answer =
                     asked.query.answer_if_small(&view, &self.shared.config.machine.limits, used);
                 self.reply_to_query(now, from, id, answer.map_or(Reply::Large, Reply::Done));

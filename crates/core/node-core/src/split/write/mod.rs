@@ -67,7 +67,15 @@ pub(crate) struct TurnUsage {
     pub(crate) requests: u64,
     pub(crate) work_bytes: u64,
     /// The work for small queries. It counts separately, so that readers cannot stop the writes.
-    pub(crate) query_bytes: u64,
+    query_bytes: u64,
+    urgent_query_bytes: u64,
+}
+
+impl TurnUsage {
+    /// The work so far for queries like this one. Lists must not push the pages of synced watches to the worker threads.
+    pub(crate) fn query_bytes(&mut self, is_urgent: bool) -> &mut u64 {
+        if is_urgent { &mut self.urgent_query_bytes } else { &mut self.query_bytes }
+    }
 }
 
 /// What a shard keeps for all split keyspaces.
