@@ -39,7 +39,14 @@ pub(crate) struct Disk {
     pub(crate) newest: Revision,
     /// Each read of `Latest` must end before these keys.
     pub(crate) staged: Option<Staged>,
-    row_bytes: OnceLock<u64>,
+    sizes: OnceLock<Sizes>,
+}
+
+/// See [`State::row_bytes`](crate::State::row_bytes) and [`State::protected_row_bytes`](crate::State::protected_row_bytes).
+#[derive(Clone, Copy)]
+pub(crate) struct Sizes {
+    pub(crate) row_bytes: u64,
+    pub(crate) protected_bytes: u64,
 }
 
 /// A version that a cursor has found; without a record it is a tombstone.
@@ -67,18 +74,19 @@ impl Disk {
             mark,
             newest: pending.max(mark.revision),
             staged,
-            row_bytes: OnceLock::new(),
+            sizes: OnceLock::new(),
         })
     }
 
-    /// See [`State::row_bytes`](crate::State::row_bytes). Only the first call reads the engine.
-    pub(crate) fn row_bytes(&self) -> Result<u64, EngineError> {
-        if let Some(&bytes) = self.row_bytes.get() {
-            return Ok(bytes);
+    /// Only the first call reads the engine.
+    pub(crate) fn sizes(&self) -> Result<Sizes, EngineError> {
+        if let Some(&sizes) = self.sizes.get() {
+            return Ok(sizes);
         }
         let tables = Table::ALL.into_iter().map(|table| self.snapshot.row_bytes(table, &[], None));
-        let bytes = tables.sum::<Result<u64, _>>()?.saturating_sub(self.staged_bytes()?);
-        Ok(*self.row_bytes.get_or_init(|| bytes))
+        let row_bytes = tables.sum::<Result<u64, _>>()?.saturating_sub(self.staged_bytes()?);
+        let protected_bytes = self.protected_bytes()?;
+        Ok(*self.sizes.get_or_init(|| Sizes { row_bytes, protected_bytes }))
     }
 
     /// Whether a read at `at` only needs `Latest`.

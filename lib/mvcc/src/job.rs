@@ -68,8 +68,8 @@ impl<E: Engine> Job<E> {
         self
     }
 
-    /// Lets the job determine the new [`State::row_bytes`](crate::State::row_bytes), so that the thread of the state need not. An engine
-    /// with long keys may read megabytes for that.
+    /// Lets the job determine the new [`State::row_bytes`](crate::State::row_bytes) and its protected part, so that the thread of the
+    /// state need not. An engine with long keys may read megabytes for that.
     #[must_use]
     pub fn measuring(self) -> Self {
         Self { is_measuring: true, ..self }
@@ -148,7 +148,7 @@ impl<E: Engine> Job<E> {
         let disk = Disk::load(snapshot)?;
         assert_eq!(disk.mark, mark, "another writer changed the engine");
         if self.is_measuring {
-            disk.row_bytes()?;
+            disk.sizes()?;
         }
         Ok(Done { ticket: self.ticket.clone(), disk })
     }

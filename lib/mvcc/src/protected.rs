@@ -16,6 +16,7 @@
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
+use crate::disk::Disk;
 use crate::engine::{Engine, EngineError, Table};
 use crate::events::{EventPosition, next_on_disk};
 use crate::layout::{self, EventKey, Mark};
@@ -128,20 +129,7 @@ impl<E: Engine> State<E> {
     /// # Errors
     /// Those of the engine.
     pub fn protected_row_bytes(&self) -> Result<u64, EngineError> {
-        let view = self.view();
-        let disk = &view.levels().disk;
-        let Mark { tally, collected, .. } = disk.mark;
-        let mut bytes = view.stored_meta_bytes(&KeySpan::prefix(PREFIX))?;
-        let counted = tally.revision.max(tally.repeats_until);
-        if counted > collected {
-            let end = layout::events_row(counted, 0);
-            bytes += disk.snapshot.row_bytes(Table::Events, &[], Some(&end))?;
-        }
-        if tally.is_repeating() {
-            Ok(bytes + disk.snapshot.row_bytes(Table::Versions, &[], None)?)
-        } else {
-            Ok(bytes + tally.bytes)
-        }
+        Ok(self.view().levels().disk.sizes()?.protected_bytes)
     }
 
     /// Whether the next job may lower [`State::protected_row_bytes`] by more than it removes.
@@ -172,8 +160,30 @@ impl View {
     /// # Errors
     /// Those of the engine.
     pub fn stored_meta_bytes(&self, span: &KeySpan) -> Result<u64, EngineError> {
+        self.levels().disk.meta_bytes(span)
+    }
+}
+
+impl Disk {
+    fn meta_bytes(&self, span: &KeySpan) -> Result<u64, EngineError> {
         let start = layout::meta_row(&span.start);
         let end = span.end.as_deref().map_or(layout::META_END.into(), layout::meta_row);
-        self.levels().disk.snapshot.row_bytes(Table::Meta, &start, Some(&end))
+        self.snapshot.row_bytes(Table::Meta, &start, Some(&end))
+    }
+
+    /// See [`State::protected_row_bytes`].
+    pub(crate) fn protected_bytes(&self) -> Result<u64, EngineError> {
+        let Mark { tally, collected, .. } = self.mark;
+        let mut bytes = self.meta_bytes(&KeySpan::prefix(PREFIX))?;
+        let counted = tally.revision.max(tally.repeats_until);
+        if counted > collected {
+            let end = layout::events_row(counted, 0);
+            bytes += self.snapshot.row_bytes(Table::Events, &[], Some(&end))?;
+        }
+        if tally.is_repeating() {
+            Ok(bytes + self.snapshot.row_bytes(Table::Versions, &[], None)?)
+        } else {
+            Ok(bytes + tally.bytes)
+        }
     }
 }

@@ -229,7 +229,7 @@ impl<E: Engine> State<E> {
     /// # Errors
     /// Those of the engine.
     pub fn row_bytes(&self) -> Result<u64, EngineError> {
-        self.now.levels.disk.row_bytes()
+        Ok(self.now.levels.disk.sizes()?.row_bytes)
     }
 
     /// Applies one log entry in memory and publishes it to readers atomically.

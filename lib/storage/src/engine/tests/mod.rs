@@ -692,7 +692,7 @@ fn after_a_measuring_job_the_size_costs_no_read() {
     let measure = |(mut state, done): (State<_>, _)| {
         drop(state.finish(done));
         let limit = mvcc::engine::ReadLimit::new(usize::MAX);
-        (state.row_bytes().unwrap(), limit.used_bytes() > 0)
+        (state.row_bytes().unwrap() - state.protected_row_bytes().unwrap(), limit.used_bytes() > 0)
     };
     let sizes: Vec<_> = states.into_iter().zip(done).map(measure).collect();
     assert_eq!(sizes, [(sizes[1].0, true), (sizes[0].0, false)]);
