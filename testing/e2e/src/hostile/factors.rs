@@ -34,7 +34,12 @@ fn abuse(plan: &mut Plan, rng: &mut Rng, kinds: &[Abuse]) {
 pub const FACTORS: &[Factor] = &[
     Factor {
         name: "ranges",
-        limits: &["data ranges in a keyspace", "pending queries of a", "transactions under way"],
+        limits: &[
+            "data ranges in a keyspace",
+            "pending queries of a",
+            "reads of a split keyspace on",
+            "transactions under way",
+        ],
         raise: |plan, rng| plan.data.ranges = rng.choose(&[24, 72, 256, 1_000]),
     },
     Factor {
