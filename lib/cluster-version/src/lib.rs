@@ -16,15 +16,21 @@ use std::fmt;
 pub struct ClusterVersion(u32);
 
 /// What each version after the first has changed, for operators. A new version adds a line here, and raises `NEWEST`.
-const CHANGES: &[(ClusterVersion, &str)] = &[];
+const CHANGES: &[(ClusterVersion, &str)] = &[(
+    ClusterVersion::SECOND,
+    "a keyspace other than `default` accepts a certificate that names no keyspace only by a setting",
+)];
 
 /// The range of this release. It must include the newest version of the previous release.
 const OLDEST: ClusterVersion = ClusterVersion::FIRST;
-const NEWEST: ClusterVersion = ClusterVersion(1);
+const NEWEST: ClusterVersion = ClusterVersion::SECOND;
 
 impl ClusterVersion {
     /// The version of the first release.
     pub const FIRST: Self = Self(1);
+
+    /// The version after [`ClusterVersion::FIRST`]. [`changes`] says what it adds.
+    pub const SECOND: Self = Self(2);
 
     /// The version with this number. A field that is absent has the number 0, which is [`ClusterVersion::FIRST`].
     #[must_use]
