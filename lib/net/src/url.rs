@@ -39,6 +39,14 @@ pub struct UrlError {
 }
 
 impl Url {
+    /// Whether only this machine can reach it.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.name().is_none_or(|name| {
+            name == "localhost" || name.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
+        })
+    }
+
     /// The host name or IP address, or `None` for a unix socket.
     #[must_use]
     pub fn name(&self) -> Option<&str> {

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 /// The commands by task, as `quorate --help` lists them.
 pub(crate) const GROUPS: [(&str, &[&str]); 8] = [
-    ("Run a node", &["start", "demo", "cert"]),
+    ("Run a node", &["start", "init", "demo", "cert"]),
     ("Read and write keys", &["put", "get", "del", "txn", "watch", "lease", "compact"]),
     ("Coordinate programs", &["lock", "elect", "guard", "service"]),
     ("Manage keyspaces and users", &["keyspace", "range", "backup", "auth", "user", "role"]),
@@ -73,8 +73,17 @@ const NODE_TOPICS: [(&str, &[&str]); 11] = [
 ];
 
 /// The commands that use no cluster, so that their help leaves out the options for connections.
-const LOCAL_COMMANDS: [&str; 8] =
-    ["start", "demo", "cert", "version", "completion", "manual", "debug inspect", "node relocate"];
+const LOCAL_COMMANDS: [&str; 9] = [
+    "start",
+    "init",
+    "demo",
+    "cert",
+    "version",
+    "completion",
+    "manual",
+    "debug inspect",
+    "node relocate",
+];
 
 /// Arranges the help of all commands.
 pub(crate) fn arrange(root: clap::Command) -> clap::Command {
@@ -84,7 +93,7 @@ pub(crate) fn arrange(root: clap::Command) -> clap::Command {
     for path in LOCAL_COMMANDS {
         root = change_at(root, path, &|command| without_connections(command, &global));
     }
-    for path in ["start", "node repair"] {
+    for path in ["start", "init", "node repair"] {
         root = change_at(root, path, &by_topic);
     }
     let template = format!(

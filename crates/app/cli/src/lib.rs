@@ -36,6 +36,7 @@ use commands::clients::ClientCommand;
 use commands::cluster::ClusterCommand;
 use commands::endpoint::EndpointArgs;
 use commands::guard::GuardCommand;
+use commands::init::InitArgs;
 use commands::job::JobCommand;
 use commands::keyspace::KeyspaceCommand;
 use commands::kv::{CompactArgs, DelArgs, GetArgs, PutArgs};
@@ -105,6 +106,7 @@ Example for a further node, with a token from `quorate node token`:
     --join 10.0.0.1:2380 --join-token TOKEN"
     )]
     Start(Box<Settings>),
+    Init(InitArgs),
     Demo(DemoArgs),
     Put(PutArgs),
     Get(GetArgs),
@@ -255,6 +257,7 @@ fn run(cli: Cli) -> Result<()> {
     let Cli { global, command } = cli;
     match command {
         Command::Start(settings) => run_node(&settings.check(Defaults::Quorate)?),
+        Command::Init(init) => init.run(global.style()),
         Command::Bench(bench) => bench.run(&global),
         Command::Debug(DebugCommand::Inspect(inspect)) => inspect.run(global.style()),
         Command::Node(NodeCommand::Repair(repair)) => repair.run(&global),
@@ -341,6 +344,7 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Elect(elect) => elect.run(cluster, global).await,
         Command::Guard(guard) => guard.run(&cluster, global).await,
         Command::Start(_)
+        | Command::Init(_)
         | Command::Demo(_)
         | Command::Bench(_)
         | Command::Cert(_)

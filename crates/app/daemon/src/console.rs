@@ -31,16 +31,9 @@ pub(crate) fn read(
     Ok(())
 }
 
-/// Whether only this machine can reach a URL.
-pub(crate) fn is_local(url: &Url) -> bool {
-    url.name().is_none_or(|name| {
-        name == "localhost" || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-    })
-}
-
 /// The ports of keyspaces need no check, because they are on the hosts of the client URLs.
 fn has_only_local_clients(server: &ServerConfig) -> bool {
-    server.listen_client_urls.iter().chain(&server.listen_http_urls).all(is_local)
+    server.listen_client_urls.iter().chain(&server.listen_http_urls).all(Url::is_local)
 }
 
 /// The host names that certainly belong to this node. One that begins with a dot stands for all names below it.

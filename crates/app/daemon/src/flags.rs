@@ -294,7 +294,7 @@ flags! {
             self_signed_cert_validity: "self-signed-cert-validity" "ETCD_SELF_SIGNED_CERT_VALIDITY" u32;
             /// Number of log entries to keep for slow followers after a snapshot [default: 5000]
             snapshot_catchup_entries: "snapshot-catchup-entries" "ETCD_SNAPSHOT_CATCHUP_ENTRIES" u64;
-            /// With --force-new-cluster: add this number to the revisions, so that running watches end [default: 0]
+            /// With --force-new-cluster: add this number to the revisions; 0 keeps them and the history [default: revisions from the clock]
             force_new_cluster_bump_amount: "force-new-cluster-bump-amount" "ETCD_FORCE_NEW_CLUSTER_BUMP_AMOUNT" u64;
             /// Maximum number of operations in a transaction [default: 128]
             max_txn_ops: "max-txn-ops" "ETCD_MAX_TXN_OPS" u64;
@@ -360,8 +360,8 @@ flags! {
             strict_reconfig_check: "strict-reconfig-check" "ETCD_STRICT_RECONFIG_CHECK";
             /// Check before an election whether this member could win it [default: true]
             pre_vote: "pre-vote" "ETCD_PRE_VOTE";
-            /// Continue as a cluster with only this member, if the majority is lost permanently. This keeps the data
-            /// and removes all other members
+            /// Continue as a cluster with only this member, if the majority is lost permanently. This keeps the data,
+            /// drops the history and removes all other members. It acts once, and not while other members have a leader
             force_new_cluster: "force-new-cluster" "ETCD_FORCE_NEW_CLUSTER";
             /// Set the flag TC in a DNS reply over UDP that lacks some instances, so that resolvers get all of them over TCP
             dns_truncate: "dns-truncate" "QUORATE_DNS_TRUNCATE";

@@ -9,14 +9,13 @@ use net::Url;
 use node::{Handle, Node, Outcome};
 use server::{Server, ServerConfig, Sockets};
 
-use super::console::{self, is_local};
 use super::log::audit::AuditFile;
 use super::log::{self, Repeats};
 use super::restore_wait::RestoreGate;
 use super::signals::Signals;
 use super::traces::Export;
 use super::unattended::{self, Waiting};
-use super::{StartConfig, corrupt_check, systemd};
+use super::{StartConfig, console, corrupt_check, systemd};
 use crate::error::{DaemonError, Result};
 
 /// Runs a node until it receives a signal, fails, or is removed from the cluster.
@@ -105,12 +104,10 @@ impl Process<'_> {
         let restore_gate = &RestoreGate::new(config)?;
         let before = node_config.has_data().then(|| node_config.clone());
         self.runtime.spawn(self.repeats.clone().report_regularly());
-        if node_config.set.is_some() {
-            let bootstrap = Node::bootstrap(node_config, |reason| waiting.because(reason));
-            let Some(result) = self.unless_stopped(bootstrap)? else { return Ok(()) };
-            result?;
-            waiting.because(unattended::STARTING);
-        }
+        let bootstrap = Node::bootstrap(node_config, |reason| waiting.because(reason));
+        let Some(result) = self.unless_stopped(bootstrap)? else { return Ok(()) };
+        result?;
+        waiting.because(unattended::STARTING);
         restore_gate.check_membership(node_config)?;
         let node = Node::start(node_config)?;
         let was_member = Cell::new(false);
@@ -202,6 +199,7 @@ async fn wait_until_ready(
 ) -> Option<Result<Outcome>> {
     let prepared = async {
         node.separated().await;
+        node.begin_restored_timeline(|reason| waiting.because(reason)).await?;
         node.caught_up().await;
         if config.checks_data_at_start {
             corrupt_check::before_serving(node.handle()).await?;
@@ -272,7 +270,7 @@ async fn serve(
 /// Warns if anyone who reaches a peer URL can act as a node.
 fn warn_about_open_peer_urls(config: &StartConfig) {
     let is_open =
-        |url: &&Url| !(is_local(url) || url.tls && config.peer_tls.requires_certificates());
+        |url: &&Url| !(url.is_local() || url.tls && config.peer_tls.requires_certificates());
     if let Some(url) = config.listen_peer_urls.iter().find(is_open) {
         tracing::warn!(
             %url,

@@ -1,6 +1,6 @@
 //! The options with which nodes need no command of an operator: the node set, the password of `root`, and the target of backups.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -65,24 +65,30 @@ pub(crate) fn node_set(flags: &Flags) -> std::result::Result<Option<NodeSet>, St
     .map(Some)
 }
 
-/// Tells the log and the health checks why a node does not serve clients. Without the options of this module it does nothing, so
-/// that all ports stay closed, as in etcd.
+/// Tells the log and the health checks why a node does not serve clients. With the options of etcd it only logs, so that all
+/// ports stay closed.
 pub(crate) struct Waiting {
     server: Option<WaitingServer>,
+    reason: RefCell<String>,
     logged_at: Cell<Instant>,
 }
 
 impl Waiting {
     pub(crate) fn start(config: &StartConfig, sockets: &Sockets) -> Result<Self> {
         let mut server = None;
-        if config.node.set.is_some() || config.root_password_file.is_some() {
+        let node = &config.node;
+        let awaits_init = crate::node_config(config).needs_init() && !node.has_data();
+        if node.set.is_some() || awaits_init || config.root_password_file.is_some() {
             server = Some(WaitingServer::start(sockets, STARTING).map_err(DaemonError::io)?);
         }
-        Ok(Self { server, logged_at: Cell::new(Instant::now()) })
+        Ok(Self { server, reason: RefCell::default(), logged_at: Cell::new(Instant::now()) })
     }
 
     pub(crate) fn because(&self, reason: &str) {
-        let is_new = self.server.as_ref().is_some_and(|server| server.set_reason(reason));
+        if let Some(server) = &self.server {
+            server.set_reason(reason);
+        }
+        let is_new = self.reason.replace(reason.to_owned()) != reason;
         if reason != STARTING && (is_new || self.logged_at.get().elapsed() >= REMINDER_INTERVAL) {
             self.logged_at.set(Instant::now());
             tracing::warn!(reason, "not serving clients");

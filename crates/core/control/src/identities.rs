@@ -33,18 +33,14 @@ const ASK_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum number of addresses that a node knows only from its peers.
 const LEARNED_MAX: usize = 1024;
 
-/// For this time after it has bootstrapped a cluster, a node still gives it up for an older one. Running peers call twice a second.
-const YOUNG_FOR: Duration = Duration::from_secs(30);
-
 /// What a node does when a caller expects a member of an older cluster at its address.
 ///
-/// The first node of a cluster bootstraps alone, and does so again on an empty disk. It then knows no peer that it could ask, and its
-/// clients see an empty store. But the operator may also have given up the old cluster, and forgotten one of its nodes.
+/// A node that founds a cluster cannot know whether its directory is empty because its disk is lost. Its clients then see an empty store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conflict {
-    /// It has just bootstrapped, so it has next to no data. It ends, as if it had been able to ask before.
+    /// It has founded its cluster on an empty directory, so it ends, and acknowledges no further writes.
     End,
-    /// Its data may be the current one, so only the operator can decide.
+    /// An operator has chosen its data, by a restore or by force. So the older cluster was probably given up.
     Report,
 }
 
@@ -116,8 +112,8 @@ pub struct Identities {
     peers: BTreeMap<NodeId, Peer>,
     /// When this node has last asked for a list, and which peer.
     asked: Option<(Duration, NodeId)>,
-    /// Whether this process has started on an empty disk.
-    began_empty: bool,
+    /// Whether this node has founded its cluster on an empty directory.
+    is_founder: bool,
 }
 
 fn by_node(list: Vec<PeerAddress>) -> BTreeMap<NodeId, PeerAddress> {
@@ -232,18 +228,23 @@ impl Identities {
         began_behind || peer.lacks_entries == Some(*process)
     }
 
-    /// Records that this process has started on an empty disk.
-    pub fn set_began_empty(&mut self) {
-        self.began_empty = true;
+    /// Records that this node has founded its cluster on an empty directory.
+    pub fn set_founder(&mut self) {
+        self.is_founder = true;
     }
 
-    /// Decides on a caller that expects another member, or another data directory, at this address. `age` is that of this process. A node
-    /// with peers only refuses the caller: it has asked them before it started.
+    /// Decides on a caller that expects another member, or another data directory, at this address.
+    ///
+    /// A node with peers gives way only to a *former peer*: a caller that knows this member with another directory, while this node knows
+    /// no other directory of the caller. Any other caller may itself be the stale one, and is only refused.
     #[must_use]
-    pub fn conflict(&self, own: NodeId, age: Duration) -> Option<Conflict> {
+    pub fn conflict(&self, own: NodeId, is_former_peer: bool) -> Option<Conflict> {
         let is_alone = self.list().into_keys().eq([own]);
-        let is_young = self.began_empty && age < YOUNG_FOR;
-        is_alone.then_some(if is_young { Conflict::End } else { Conflict::Report })
+        if self.is_founder && (is_alone || is_former_peer) {
+            Some(Conflict::End)
+        } else {
+            is_alone.then_some(Conflict::Report)
+        }
     }
 
     /// The last process that has answered at the address of a member.
@@ -313,16 +314,16 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_has_just_bootstrapped_alone_ends_for_an_older_cluster() {
-        let at_ages =
-            |all: &Identities| [Duration::ZERO, YOUNG_FOR].map(|age| all.conflict(NodeId(1), age));
+    fn only_a_founder_ends_for_an_older_cluster() {
+        let conflicts =
+            |all: &Identities| [false, true].map(|is_former| all.conflict(NodeId(1), is_former));
         let mut all = Identities::default();
         all.store(list(&[(1, 0)]), |_| false);
-        assert_eq!(at_ages(&all), [Some(Conflict::Report); 2]);
-        all.set_began_empty();
-        assert_eq!(at_ages(&all), [Some(Conflict::End), Some(Conflict::Report)]);
+        assert_eq!(conflicts(&all), [Some(Conflict::Report); 2]);
+        all.set_founder();
+        assert_eq!(conflicts(&all), [Some(Conflict::End); 2]);
         all.store(list(&[(1, 0), (2, 0)]), |_| false);
-        assert_eq!(at_ages(&all), [None; 2]);
+        assert_eq!(conflicts(&all), [None, Some(Conflict::End)]);
     }
 
     #[test]

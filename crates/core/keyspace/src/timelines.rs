@@ -278,7 +278,10 @@ impl Fork {
         if draft.meta_get(crate::split::rows::LAYOUT)?.is_some() || self.spares_copy {
             return Err(Error::NotCapable);
         }
-        if Lineage::read(draft)?.has_fork(self.nonce) {
+        // A restored snapshot has no lineage. Each restored member asks for a fork, and the first one counts.
+        let lineage = Lineage::read(draft)?;
+        let is_late = self.cause() == TimelineCause::ByRestore && lineage.current().is_some();
+        if is_late || lineage.has_fork(self.nonce) {
             return Ok((Response::Stored, None));
         }
         self.write(draft)?;

@@ -57,9 +57,9 @@ impl WaitingServer {
         Ok(Self { reason, thread: Some(thread) })
     }
 
-    /// Sets the reason. Returns whether it has changed.
-    pub fn set_reason(&self, reason: &str) -> bool {
-        self.reason.send_replace(Some(reason.to_owned())).as_deref() != Some(reason)
+    /// Sets the reason.
+    pub fn set_reason(&self, reason: &str) {
+        self.reason.send_replace(Some(reason.to_owned()));
     }
 }
 

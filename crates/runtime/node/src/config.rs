@@ -44,6 +44,8 @@ pub struct Config {
     pub advertise_client_urls: Vec<String>,
     /// The initial members: name -> peer URLs. Ignored if the member has a state.
     pub initial_cluster: BTreeMap<String, Vec<String>>,
+    /// Whether the operator has chosen `initial_cluster`. Otherwise it is the default, which has only this member.
+    pub is_initial_cluster_explicit: bool,
     /// Distinguishes clusters that use the same URLs.
     pub initial_cluster_token: String,
     /// Whether the member starts a cluster or joins one. Ignored if the member has a state.
@@ -59,11 +61,11 @@ pub struct Config {
     /// reduces it.
     pub peer_handshakes_max: usize,
     /// Create a cluster with one member from the state of this member. For disaster recovery, if the majority is
-    /// permanently lost.
+    /// permanently lost. It acts only once, until a start has gone without it.
     pub force_new_cluster: bool,
-    /// The amount that `force_new_cluster` adds to the revision of each keyspace. With 0, single-range keyspaces without guards keep their
-    /// revisions.
-    pub forced_bump: u64,
+    /// The amount that `force_new_cluster` adds to the revision of each keyspace, instead of taking a revision from the clock. With 0,
+    /// single-range keyspaces without guards keep their revisions.
+    pub forced_bump: Option<u64>,
     /// The interval between heartbeats of a leader.
     pub heartbeat_interval: Duration,
     /// How long a follower waits for a leader before it campaigns. The actual time is random, between one and two times
@@ -114,6 +116,7 @@ impl Config {
             advertise_peer_urls: vec![peer.clone()],
             advertise_client_urls: vec!["http://localhost:2379".to_owned()],
             initial_cluster: BTreeMap::from([("default".to_owned(), vec![peer])]),
+            is_initial_cluster_explicit: false,
             initial_cluster_token: "etcd-cluster".to_owned(),
             initial_state: InitialState::New,
             join_urls: Vec::new(),
@@ -121,7 +124,7 @@ impl Config {
             set: None,
             peer_handshakes_max: 256,
             force_new_cluster: false,
-            forced_bump: 0,
+            forced_bump: None,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
             pre_vote: true,
@@ -168,6 +171,15 @@ impl Config {
     /// Whether the first start creates a new cluster.
     pub(crate) fn bootstraps_cluster(&self) -> bool {
         self.initial_state == InitialState::New && self.join_urls.is_empty() && self.set.is_none()
+    }
+
+    /// Whether these settings found a cluster only after [`init`](crate::init), because other machines can join it.
+    #[must_use]
+    pub fn needs_init(&self) -> bool {
+        let may_found =
+            self.set.is_some() || self.bootstraps_cluster() && !self.is_initial_cluster_explicit;
+        let mut urls = self.listen_peer_urls.iter().chain(&self.advertise_peer_urls);
+        may_found && !urls.all(|url| parse_url(url).is_ok_and(|url| url.is_local()))
     }
 
     /// Whether this member has started before. It then ignores the settings for a new cluster.

@@ -35,9 +35,9 @@ pub use node_core::{
 };
 pub use node_set::NodeSet;
 pub use runtime::{
-    ClockErrorSource, Node, Outcome, Priority, Relocated, Restore, RestoreError, RestoredRevisions,
-    ShardLoad, StartError, Stopped, Watchdog, divide_temporarily, record_crash, refill_temporarily,
-    relocate, restore, restore_temporarily,
+    ClockErrorSource, FirstStart, Node, Outcome, Priority, Relocated, Restore, RestoreError,
+    RestoredRevisions, ShardLoad, StartError, Stopped, Watchdog, divide_temporarily, init,
+    init_set, record_crash, refill_temporarily, relocate, restore, restore_temporarily,
 };
 pub use side_files::SideFiles;
 pub use state_engine::StateEngineError;

@@ -7,6 +7,14 @@ pub type SideFiles = storage::SideFiles<vfs::RealDisk>;
 pub(crate) const BOOTSTRAP: &str = "bootstrap";
 /// A mark: a restore has not written all its data yet.
 pub(crate) const RESTORING: &str = "restoring";
+/// A mark: `default` is restored, and this member has yet to see its new timeline.
+pub(crate) const RESTORED: &str = "restored";
+/// A mark: `quorate init` permits the next start to found a cluster.
+pub(crate) const INIT: &str = "init";
+/// A mark: this member has founded its cluster on an empty directory, so it gives way to a former peer.
+pub(crate) const FOUNDED: &str = "founded";
+/// A mark: `--force-new-cluster` has acted, and each start since then has had the option.
+pub(crate) const FORCED: &str = "forced";
 /// A mark: a peer has found that the disk was rolled back. The peers may forget that, so this node remembers.
 pub(crate) const ROLLED_BACK: &str = "rolled-back";
 /// A mark: this new member of a node set [awaits its replicas](crate::Handle::awaits_replicas).
@@ -24,5 +32,5 @@ pub(crate) const INCARNATIONS: &str = "incarnations";
 pub(crate) const CRASHES: &str = "crashes";
 
 /// The files that belong to one member. A new member in the same directory must not find them.
-pub(crate) const OF_MEMBER: [&str; 4] =
-    [INCARNATIONS, ROLLED_BACK, node_core::boot::RELOCATION_FILE, CRASHES];
+pub(crate) const OF_MEMBER: [&str; 6] =
+    [INCARNATIONS, ROLLED_BACK, FOUNDED, RESTORED, node_core::boot::RELOCATION_FILE, CRASHES];

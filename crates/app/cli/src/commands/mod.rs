@@ -13,6 +13,7 @@ mod follow;
 mod forks;
 pub(crate) mod guard;
 pub(crate) mod inherited;
+pub(crate) mod init;
 pub(crate) mod inspect;
 pub(crate) mod job;
 pub(crate) mod keyspace;

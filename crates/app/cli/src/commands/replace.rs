@@ -278,8 +278,7 @@ impl RepairArgs {
         node_config.initial_cluster =
             added.members.iter().map(|m| (name(m), m.peer_urls.clone())).collect();
         node_config.initial_cluster.insert(config.name().to_owned(), urls.clone());
-        (node_config.initial_state, node_config.force_new_cluster) =
-            (InitialState::Existing, false);
+        node_config.initial_state = InitialState::Existing;
         node_config.join_urls.clear();
         let node = Node::start(&node_config).map_err(Exit::failed)?;
         let copied = runtime.block_on(copy(&client, &node, &config, job));

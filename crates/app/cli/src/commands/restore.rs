@@ -3,9 +3,9 @@
 //! A snapshot is an etcd database. [`SnapshotFile`] converts its versions, with a fixed amount of memory.
 //! The disk needs three times the size of the file: for the file, temporary data, and the restored state.
 //!
-//! As with etcdutl, the restored state contains all keys with their history, leases (each with its full time to live),
+//! As with etcdutl, the restored state contains all keys, leases (each with its full time to live),
 //! users, roles and alarms. It does not contain the members and other data of the old cluster. The command line defines the new
-//! cluster.
+//! cluster. Its first start drops the history, unless `--bump-revision 0` keeps it.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use daemon::{Defaults, Flags, StartConfig, node_config};
 use etcd_snapshot::SnapshotFile;
 use keyspace::BUMPED_REVISION_MAX;
 use mvcc::Revision;
-use node::{Restore, RestoredRevisions};
+use node::{FirstStart, Restore, RestoredRevisions};
 
 use crate::exit::{Exit, Result};
 use crate::print::json::{self, Object};
@@ -24,9 +24,6 @@ use crate::print::{Style, print_outcome, text};
 
 /// How often the command prints its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The bump that etcd recommends. Each member restores on its own, and all need the same revision, so that cannot come from a clock.
-const OFFLINE_BUMP: u64 = 1_000_000_000;
 
 /// The snapshot, and the settings of the new member.
 #[derive(Debug, Clone, clap::Args)]
@@ -56,8 +53,8 @@ pub(crate) struct RestoreArgs {
     /// (member/snap/db) have no checksum. The command then checks the pages of the database
     #[arg(long)]
     skip_hash_check: bool,
-    /// Increase the revision by this number, so that the new cluster does not reuse revisions that clients have seen
-    /// after the snapshot; requires --mark-compacted [default: 0, or 1000000000 for a snapshot in a single backup that has guards for it]
+    /// Add this number to the revision, which needs --mark-compacted. 0 keeps the revisions and the history, so clients that have seen later
+    /// revisions can miss writes [default: the first start takes a revision from the clock, and drops the history]
     #[arg(long, value_name = "N")]
     bump_revision: Option<u64>,
     /// Compact the whole history, so that clients discard their caches and restart their watches; requires
@@ -89,15 +86,16 @@ impl RestoreArgs {
         let backup = Backup::open(&self.file, self.skip_hash_check)?;
         for user in backup.0.users()? {
             let user = user?;
-            let name = String::from_utf8_lossy(&user.name);
+            let name = ::text::printable(&user.name);
             keyspace::check_password_cost(&user.password, self.bcrypt_cost_max)
                 .map_err(|error| Exit::failed(format!("user {name}: {error}")))?;
         }
-        let is_needed = needs_bump(&self.file, self.bump_revision)?;
-        let bump = self.bump_revision.unwrap_or(if is_needed { OFFLINE_BUMP } else { 0 });
-        let revisions = backup.revisions(bump)?;
+        needs_bump(&self.file, self.bump_revision)?;
+        let revisions = backup.revisions(self.bump_revision.unwrap_or(0))?;
+        let first_start =
+            self.bump_revision.map_or(FirstStart::BeginsTimeline, |_| FirstStart::KeepsRevisions);
         let mut report = Report::default();
-        let identity = node::restore(&node_config(&config), revisions, |restore| {
+        let identity = node::restore(&node_config(&config), revisions, first_start, |restore| {
             fill_guards(&self.file, restore, revisions)?;
             backup.fill_accounts(restore)?;
             backup.fill(restore, revisions, &mut report)
@@ -107,18 +105,7 @@ impl RestoreArgs {
                 "Warning: this keyspace had commit-wait. After the start, run `quorate keyspace update default --commit-wait`"
             );
         }
-        if bump == 0 {
-            eprintln!(
-                "Warning: the revisions after {} will be used again, as in etcd. If clients have seen them, their watches can miss writes. \
-                 Restart these clients, or restore with --bump-revision {} --mark-compacted",
-                revisions.revision.0, OFFLINE_BUMP
-            );
-        } else {
-            eprintln!(
-                "If this data was restored, recovered or promoted since the snapshot, clients have seen higher revisions. Use \
-                 `quorate backup restore` then, or a --bump-revision above them"
-            );
-        }
+        eprintln!("{}", about_revisions(self.bump_revision, revisions.revision));
         let text = format!(
             "Restored {} versions of keys up to revision {}, and {} leases, to {}\n\
              Member {:x} of cluster {:x}: start it with `quorate start` and the same values of --data-dir,\n\
@@ -126,12 +113,13 @@ impl RestoreArgs {
             report.versions,
             revisions.revision.0,
             report.leases,
-            config.data_dir().display(),
+            ::text::printable(config.data_dir().as_os_str().as_encoded_bytes()),
             identity.member_id,
             identity.cluster_id,
         );
         let object = Object::default()
             .with("revision", revisions.revision.0)
+            .with("begins_timeline", first_start == FirstStart::BeginsTimeline)
             .with("data_dir", config.data_dir().display().to_string())
             .with("member_id", json::id(identity.member_id))
             .with("cluster_id", json::id(identity.cluster_id));
@@ -149,6 +137,22 @@ impl RestoreArgs {
             initial_advertise_peer_urls: Some(self.initial_advertise_peer_urls.clone()),
             ..Flags::default()
         }
+    }
+}
+
+/// What the choice of `--bump-revision` means for clients.
+fn about_revisions(bump: Option<u64>, Revision(revision): Revision) -> String {
+    match bump {
+        None => "At its first start the cluster jumps to a revision from the clock, and drops the history. So watches start again, and no \
+                 revision or fencing token repeats. To keep the revisions and the history, restore with --bump-revision 0"
+            .to_owned(),
+        Some(0) => format!(
+            "Warning: the revisions after {revision} will be used again, as in etcd. If clients have seen them, their watches can miss \
+             writes. Restart these clients, or restore without --bump-revision"
+        ),
+        Some(_) => "If this data was restored, recovered or promoted since the snapshot, clients have seen higher revisions. Restore \
+                    without --bump-revision and --mark-compacted then"
+            .to_owned(),
     }
 }
 

@@ -34,7 +34,7 @@ pub(crate) enum SnapshotCommand {
     },
     /// Create the data directory of a member of a new cluster from a snapshot
     ///
-    /// The new cluster has the keys, history, leases and alarms of the snapshot, but new members. Run this command for
+    /// The new cluster has the keys, leases, users and alarms of the snapshot, but new members and new revisions, and no history. Run this command for
     /// each member, with the same file and its own --name and --initial-advertise-peer-urls. Then start the members
     /// with the same options. With TLS, use https in the URLs; only `quorate start` needs the certificates.
     #[command(after_help = "\
@@ -48,8 +48,8 @@ Examples:
     --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380 \\
     --initial-advertise-peer-urls http://10.0.0.1:2380
 
-  If clients cache data, as Kubernetes does:
-  quorate snapshot restore backup.db --bump-revision 1000000000 --mark-compacted")]
+  With the revisions and the history, if no client has seen a later revision:
+  quorate snapshot restore backup.db --bump-revision 0")]
     Restore(Box<RestoreArgs>),
 }
 

@@ -70,7 +70,7 @@ fn a_valid_file_is_restored_but_never_overwrites_data() {
     let status = quorate(dir, "snapshot status good -w json");
     assert!(status.status.success(), "{status:?}");
     assert!(String::from_utf8_lossy(&status.stdout).contains("\"revision\":1000"), "{status:?}");
-    let restored = quorate(dir, "snapshot restore good --data-dir data");
+    let restored = quorate(dir, "snapshot restore good --data-dir data --bump-revision 0");
     assert!(restored.status.success(), "{restored:?}");
     // etcd computes the same id for the member. That of the cluster also depends on the revision.
     let text = String::from_utf8_lossy(&restored.stdout).into_owned();

@@ -38,10 +38,12 @@ pub(super) fn read(
     }
     set(&mut node.name, flags.name.clone());
     set(&mut node.initial_cluster_token, flags.initial_cluster_token.clone());
+    let lists = [&flags.initial_cluster, &flags.discovery_srv, &flags.discovery_token];
+    node.is_initial_cluster_explicit = lists.into_iter().flatten().any(|list| !list.is_empty());
     node.initial_state = cluster_state(flags)?;
     set(&mut node.force_new_cluster, flags.force_new_cluster);
-    set(&mut node.forced_bump, flags.force_new_cluster_bump_amount);
-    if node.forced_bump >= keyspace::BUMPED_REVISION_MAX.unsigned_abs() {
+    node.forced_bump = flags.force_new_cluster_bump_amount;
+    if node.forced_bump.is_some_and(|bump| bump >= keyspace::BUMPED_REVISION_MAX.unsigned_abs()) {
         return Err(format!(
             "--force-new-cluster-bump-amount must be below {}",
             keyspace::BUMPED_REVISION_MAX

@@ -9,7 +9,7 @@
 //! | a member has its id in the catalog | starts |
 //! | a member does not | asks the members to add it, and to remove the previous node with its URL |
 //! | all are joining nodes | reports their ids from now on |
-//! | all are joining nodes, and report these same ids | bootstraps the cluster with these ids, if it is node 0 |
+//! | all are joining nodes, and report these same ids | bootstraps the cluster with these ids, if it is node 0 and [may found one](JoiningNode::hold_founding) |
 //! | anything else | waits, and says why |
 //!
 //! INVARIANT: Node 0 bootstraps a cluster only while no expected node has data, or is about to start. It is not enough that all nodes
@@ -28,7 +28,7 @@
 //! # Caveats
 //!
 //! - Two processes with the same number must not run at the same time during the first start. A StatefulSet guarantees that.
-//! - If all expected nodes lose their volumes, they bootstrap a new cluster. It has another id, so no old member accepts it.
+//! - If all expected nodes lose their volumes, they bootstrap a new cluster after `quorate init`. It has another id, so no old member accepts it.
 
 #[cfg(test)]
 mod tests;
@@ -145,6 +145,8 @@ pub struct JoiningNode {
     /// See [`JoiningNodeState::seen`].
     seen: Vec<u64>,
     joins: Option<u64>,
+    /// See [`JoiningNode::hold_founding`].
+    hold: Option<String>,
     pauses: Pauses,
     /// The reason of the last [`Decision::Wait`].
     reason: String,
@@ -169,9 +171,15 @@ impl JoiningNode {
             urls,
             seen: Vec::new(),
             joins: None,
+            hold: None,
             pauses: BACKOFF.pauses(id),
             reason: String::new(),
         }
+    }
+
+    /// With a reason, this node waits instead of bootstrapping a cluster. It still joins one.
+    pub fn hold_founding(&mut self, reason: Option<String>) {
+        self.hold = reason;
     }
 
     /// The nodes that each round asks.
@@ -313,6 +321,10 @@ impl JoiningNode {
                 "no node has data: waiting until {} bootstraps the cluster",
                 self.urls[0]
             ));
+        }
+        // 5. Empty volumes do not prove that the cluster is new.
+        if let Some(reason) = self.hold.clone() {
+            return self.wait(reason);
         }
         Decision::Start(Cluster {
             id: catalog::cluster_id(&ids),

@@ -109,6 +109,8 @@ kinds! {
     Port = "port",
     /// This node cannot load or maintain the services, checks or sessions of a keyspace.
     Discovery = "discovery",
+    /// This node still has `--force-new-cluster`, which it ignores.
+    ForgottenOption = "forgotten_option",
     /// An operator has paused the moves of replicas.
     PlacementPaused = "placement_paused",
     /// The nodes run different releases, or an upgrade is not finalized.

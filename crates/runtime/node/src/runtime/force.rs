@@ -11,7 +11,7 @@
 //! Then the member does the same for each range of each keyspace. A data range is processed after its sequencer, and drops the writes that
 //! the sequencer has not decided. When the node runs, the sequencer brings all ranges to one revision, as after any recovery.
 //!
-//! Each start with the flag begins new timelines, even without other members, because the directory may be a copy.
+//! Each use begins new timelines, even without other members, because the directory may be a copy.
 //!
 //! # Caveats
 //!
@@ -87,7 +87,7 @@ pub(super) fn alone(
     write(log, vec![remove_others(SYSTEM_RANGE, position, machine, &write_batch, own)?])?;
     tracing::warn!(
         ?removed,
-        "--force-new-cluster: this member now is the only one of its cluster; remove the flag"
+        "--force-new-cluster: this member now is the only one of its cluster. Remove the option"
     );
     Ok(boot::beginning_at(position, Membership::of_voters([own])))
 }
@@ -102,13 +102,13 @@ pub(super) fn keyspaces_alone(
     recovered: &mut BTreeMap<RangeId, Recovered>,
     limits: mvcc::Limits,
     time_ms: u64,
-    bump: u64,
+    bump: Option<u64>,
 ) -> Result<(), StartError> {
     let node = NodeId(system.config().member_id);
-    if bump == 0 {
+    if bump == Some(0) {
         tracing::warn!(
-            "--force-new-cluster: keyspaces with one range use the revisions again that only other members had, as in etcd. Running \
-             watches can miss writes, so restart all clients. `quorate cluster recover` and --force-new-cluster-bump-amount avoid this"
+            "--force-new-cluster-bump-amount=0: keyspaces with one range use the revisions again that only other members had. Running \
+             watches can miss writes, so restart all clients"
         );
     }
     for keyspaces in system.view().all_placed().map_err(corrupt)?.chunks(KEYSPACES_AT_ONCE) {
@@ -152,10 +152,10 @@ pub(super) fn keyspaces_alone(
             }
             if placed.range.sequencer().is_none() {
                 let mut fork = keyspace.recovery_fork(time_ms, system.config().seed);
-                // Without a bump, a keyspace keeps its revisions, as in etcd. With guards, that would reissue the fencing tokens of lost
-                // lock holders (G4).
-                if bump > 0 || Guards::of(&machine.view()).map_err(corrupt)?.list().is_empty() {
-                    fork.bump = Some(bump);
+                // With guards, a bump of 0 would reissue the fencing tokens of lost lock holders (G4).
+                let has_guards = !Guards::of(&machine.view()).map_err(corrupt)?.list().is_empty();
+                if bump != Some(0) || !has_guards {
+                    fork.bump = bump;
                 }
                 apply_fork(&mut machine, &mut position, &fork)?;
             }

@@ -55,9 +55,10 @@ pub use crash_file::record_crash;
 pub use guard::Priority;
 pub use load::ShardLoad;
 pub use restore::{
-    Restore, RestoreError, RestoredRevisions, divide_temporarily, refill_temporarily, restore,
-    restore_temporarily,
+    FirstStart, Restore, RestoreError, RestoredRevisions, divide_temporarily, refill_temporarily,
+    restore, restore_temporarily,
 };
+pub use start::founding::{init, init_set};
 pub use start::relocation::{Relocated, relocate};
 pub use start::{Node, Outcome, StartError};
 pub use stopped::Stopped;

@@ -101,6 +101,10 @@ impl Inbound for FromPeers {
         self.shared.needed_version()
     }
 
+    fn has_leader(&self) -> bool {
+        Handle::new(Arc::clone(&self.shared), &self.inbox).range_status().leader.is_some()
+    }
+
     fn was_removed(&self, node: NodeId) -> bool {
         let view = self.shared.catalog.view();
         view.node_record(node.0).is_ok_and(|found| found.is_some_and(|node| node.is_removed))

@@ -19,6 +19,7 @@
 //! [`Node::start`](super::Node::start) and another restore refuse a directory that has a marker but no identity. A
 //! restore that fails, but is not interrupted, deletes its files.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,7 +39,7 @@ use vfs::RealDisk;
 use super::start::{self, StartError};
 use crate::Engine;
 use crate::config::Config;
-use crate::side_files::RESTORING;
+use crate::side_files::{RESTORED, RESTORING};
 use crate::state_engine::{self, StateEngineError};
 
 /// The position of the restored state in the log. A member that joins later has a shorter log, and receives the state.
@@ -107,6 +108,15 @@ pub struct RestoredRevisions {
     pub revision: Revision,
     /// The oldest revision that can be read, or `Revision(0)` if the history is complete.
     pub compacted: Revision,
+}
+
+/// What a restored cluster does before it serves clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FirstStart {
+    /// It begins a timeline, with a revision from the clock and without the history.
+    BeginsTimeline,
+    /// It continues at the restored revision.
+    KeepsRevisions,
 }
 
 /// Writes a restored state. Its parts may come in any order.
@@ -218,6 +228,7 @@ impl Restore {
 pub fn restore<X: From<RestoreError>>(
     config: &Config,
     revisions: RestoredRevisions,
+    first_start: FirstStart,
     fill: impl FnOnce(&mut Restore) -> Result<(), X>,
 ) -> Result<Identity, X> {
     config.validate_initial_cluster().map_err(RestoreError::Config)?;
@@ -226,11 +237,12 @@ pub fn restore<X: From<RestoreError>>(
         is_free(log_dir, "the directory of the log")?;
     }
     let mut data = DataDir::open(RealDisk, &config.data_dir).map_err(RestoreError::from)?;
-    let built =
-        Building::begin(config, &data, revisions).map_err(X::from).and_then(|mut building| {
+    let built = Building::begin(config, &data, revisions, first_start).map_err(X::from).and_then(
+        |mut building| {
             fill(&mut building.restore)?;
             Ok(building.finish(config, &mut data)?)
-        });
+        },
+    );
     if built.is_err() {
         clear(config, &data, existed);
     }
@@ -318,11 +330,17 @@ impl Building {
         config: &Config,
         data: &DataDir<RealDisk>,
         revisions: RestoredRevisions,
+        first_start: FirstStart,
     ) -> Result<Self, RestoreError> {
         data.side_files().mark(RESTORING)?;
         let (members, mut identity) = start::bootstrap_identity(config)?;
-        let parts = [identity.cluster_id, revisions.revision.0.cast_unsigned()];
-        identity.cluster_id = catalog::cluster_id(&parts.into());
+        let mut parts = BTreeSet::from([identity.cluster_id, revisions.revision.0.cast_unsigned()]);
+        if first_start == FirstStart::BeginsTimeline {
+            data.side_files().mark(RESTORED)?;
+            // A member without the mark would serve too early, so it gets another cluster id.
+            parts.insert(u64::MAX);
+        }
+        identity.cluster_id = catalog::cluster_id(&parts);
         let mut restore =
             Restore::begin(&data.engine_dir(), data.path(), revisions, Restore::MEMORY_BYTES)?;
         let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
@@ -370,6 +388,7 @@ fn clear(config: &Config, data: &DataDir<RealDisk>, existed: bool) {
             return;
         }
     }
+    let _may_not_be_there = data.side_files().remove(RESTORED);
     let _may_not_be_there = data.side_files().remove(RESTORING);
     let _may_not_be_there = fs::remove_file(data.path().join(storage::data_dir::LOCK));
     if !existed {

@@ -2,8 +2,11 @@
 
 mod bootstrap;
 mod catch_up;
+mod force_option;
+pub(super) mod founding;
 mod join;
 pub(super) mod relocation;
+mod restored;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -27,6 +30,7 @@ use storage::{DataDir, DataDirError, EngineOptions, Identity};
 use tokio::sync::oneshot;
 use vfs::RealDisk;
 
+use self::force_option::ForceOption;
 use self::join::{ask_members, block_on, join, refuse_own_cluster, refuse_second_life};
 use super::clock::Clock;
 use super::core_thread::{self, Ended, Services};
@@ -45,7 +49,7 @@ use crate::config::Config;
 use crate::handle::{Handle, NodeResources, Served};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
-use crate::side_files::{BOOTSTRAP, NEW_ID, ROLLED_BACK};
+use crate::side_files::{BOOTSTRAP, FOUNDED, INIT, NEW_ID, ROLLED_BACK};
 use crate::state_engine::{self, StateEngineError};
 use crate::transport::hello::DescribedMember;
 use crate::transport::{self, Links, Port, Transport, Verifier};
@@ -149,8 +153,10 @@ impl Node {
         let ports = transport::bind(&config.listen_peer_urls)?;
         let mut data = DataDir::open(RealDisk, &config.data_dir)?;
         refuse_unfinished(&data)?;
-        refuse_etcd(&data)?;
-        let began_empty = data.identity().is_none();
+        if data.identity().is_none() {
+            refuse_foreign_files(config)?;
+        }
+        let force = ForceOption::decide(config, &data)?;
         let identity = match data.identity() {
             Some(identity) => identity,
             None => bootstrap_or_join(config, &links, &mut data)?,
@@ -158,19 +164,22 @@ impl Node {
         let files = data.side_files();
         // A member must not reuse the id that it had while joining, if it loses its other files.
         files.remove(NEW_ID)?;
+        files.remove(INIT)?;
         let Memory { engine_cache_bytes, memtable_flush_bytes, memtable_bytes_max, .. } =
             config.memory;
         tracing::info!(engine_cache_bytes, memtable_flush_bytes, memtable_bytes_max, "memory");
         tracing::info!(core_threads = config.core.shards.get(), "core threads");
-        let is_rolled_back = files.has(ROLLED_BACK)?;
-        if is_rolled_back && !config.force_new_cluster {
+        if force == ForceOption::Acts {
+            force_option::refuse_running_cluster(config, &links, &data, identity)?;
+        } else if files.has(ROLLED_BACK)? {
             return Err(StartError::RolledBack);
         }
-        let parts = restore(config, &links, &data, identity)?;
-        if is_rolled_back {
-            files.remove(ROLLED_BACK)?;
+        let parts = restore(config, &links, &data, identity, force)?;
+        let node = run(config, data, identity, (links, ports), parts)?;
+        if let Some(problem) = force.problem(&config.name) {
+            node.handle.set_problems(problem.kind, vec![problem]);
         }
-        run(config, data, (identity, began_empty), (links, ports), parts)
+        Ok(node)
     }
 
     /// The interface for the frontend. It uses the catalog, and [opens](Handle::keyspace) the other keyspaces.
@@ -248,7 +257,9 @@ fn bootstrap_or_join(
     data: &mut DataDir<RealDisk>,
 ) -> Result<Identity, StartError> {
     config.validate().map_err(StartError::Config)?;
-    refuse_ownerless(config, data)?;
+    if founding::awaits_init(config)? {
+        return Err(StartError::Config(founding::advice(config)));
+    }
     let (initial_members, identity) = if config.bootstraps_cluster() {
         let (members, identity) = bootstrap_identity(config)?;
         block_on(refuse_second_life(config, links, identity))?;
@@ -261,17 +272,26 @@ fn bootstrap_or_join(
     create(config, data, identity, initial_members.as_deref()).map(|()| identity)
 }
 
-/// A directory with data, but without marker file and identity, is corrupt and remains unchanged.
-fn refuse_ownerless(config: &Config, data: &DataDir<RealDisk>) -> Result<(), StartError> {
+/// Refuses a directory without an owner that has the data of etcd, or of a member whose identity is lost. It remains unchanged.
+fn refuse_foreign_files(config: &Config) -> Result<(), StartError> {
+    let directory = config.data_dir.display();
+    let database = config.data_dir.join("member/snap/db");
+    if database.exists() {
+        return Err(StartError::OfEtcd(format!(
+            "{directory} is a data directory of etcd and remains unchanged. To import its data, stop etcd and run \
+             `quorate snapshot restore {} --skip-hash-check --data-dir ANOTHER`",
+            text::shell::path(database)
+        )));
+    }
     let holds_data =
         |dir: &Path| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
-    if !data.side_files().has(BOOTSTRAP)?
-        && (holds_data(&log_dir(config, data)) || holds_data(&data.engine_dir()))
+    let own = storage::data_dir::CONTENT.map(|name| config.data_dir.join(name));
+    if !config.side_files().has(BOOTSTRAP)?
+        && own.iter().chain(&config.log_dir).any(|dir| holds_data(dir))
     {
         return Err(StartError::Corrupt(format!(
-            "{} contains data, but its file `identity` is missing. Restore the file, or \
-             move the directory away and let the member join again",
-            data.path().display()
+            "{directory} contains data, but its file `identity` is missing. Restore the file, or \
+             move the directory away and let the member join again"
         )));
     }
     Ok(())
@@ -299,6 +319,9 @@ fn create(
     let engine = state_engine::open_or_create(&data.engine_dir(), engine_options(config))?;
     if let Some(members) = initial_members {
         boot::write_bootstrap_state(&engine, members, None)?;
+        data.side_files().mark(FOUNDED)?;
+    } else {
+        data.side_files().remove(FOUNDED)?;
     }
     drop(engine);
     make_log(config, data, identity)?;
@@ -360,20 +383,6 @@ pub(super) fn bootstrap_identity(
     Ok((members, identity))
 }
 
-/// Refuses to create a cluster in a data directory of etcd.
-fn refuse_etcd(data: &DataDir<RealDisk>) -> Result<(), StartError> {
-    let database = data.path().join("member/snap/db");
-    if data.identity().is_some() || !database.exists() {
-        return Ok(());
-    }
-    Err(StartError::OfEtcd(format!(
-        "{} is a data directory of etcd and remains unchanged. To import its data, stop etcd and run \
-         `quorate snapshot restore {} --skip-hash-check --data-dir ANOTHER`",
-        data.path().display(),
-        database.display()
-    )))
-}
-
 /// The parts of a member that are opened from disk.
 struct Parts {
     log: Log<RealDisk>,
@@ -389,6 +398,7 @@ fn restore(
     links: &Links,
     data: &DataDir<RealDisk>,
     identity: Identity,
+    force: ForceOption,
 ) -> Result<Parts, StartError> {
     let relocation = relocation::at_start(data, identity)?;
     let pacer = Arc::new(SleepingPacer::new());
@@ -432,7 +442,7 @@ fn restore(
         (&machine.view(), node),
         limits,
     )?;
-    if config.force_new_cluster {
+    if force == ForceOption::Acts {
         let time = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         let time_ms = u64::try_from(time.as_millis()).unwrap_or(0);
         restored = force::alone(&mut log, restored, &mut machine, own, time_ms)?;
@@ -444,6 +454,7 @@ fn restore(
             time_ms,
             config.forced_bump,
         )?;
+        ForceOption::record(&data.side_files())?;
     }
     let mut raft_config = raft::Config::new(own, seed);
     raft_config.election_timeout = config.election_timeout;
@@ -568,7 +579,7 @@ fn shared(
 fn run(
     config: &Config,
     data: DataDir<RealDisk>,
-    (identity, began_empty): (Identity, bool),
+    identity: Identity,
     (links, ports): (Links, Vec<Port>),
     parts: Parts,
 ) -> Result<Node, StartError> {
@@ -581,8 +592,8 @@ fn run(
     let verifier =
         Verifier::open(data.side_files(), node, bootstrap::random()?, log.synced_position())?;
     verifier.identities().relocate(relocation.addresses.clone());
-    if began_empty {
-        verifier.identities().set_began_empty();
+    if data.side_files().has(FOUNDED)? {
+        verifier.identities().set_founder();
     }
     let cluster_id = identity.cluster_id;
     let own = Arc::new(transport::Member { cluster_id, node, links: Arc::clone(&links), verifier });

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use control::bootstrap::Answer;
@@ -36,6 +37,9 @@ pub(crate) struct Question {
     pub(crate) joins: Option<u64>,
     #[prost(fixed64, tag = "4")]
     pub(crate) nonce: u64,
+    /// Whether `quorate init` asks, and not a node.
+    #[prost(bool, tag = "5")]
+    pub(crate) permits_founding: bool,
 }
 
 /// Why a question has no answer.
@@ -113,16 +117,22 @@ pub(super) async fn respond<F: Future<Output = Answer>>(
     }
 }
 
-/// Gives other joining nodes the latest `answer`, and refuses members, until the tasks end.
+/// Gives other joining nodes the latest `answer`, and refuses members, until the tasks end. Sets `is_permitted` when `quorate init` asks.
 pub(crate) fn listen(
     links: &Arc<Links>,
     ports: Vec<Port>,
     answer: &watch::Receiver<Answer>,
+    is_permitted: &Arc<AtomicBool>,
 ) -> io::Result<JoinSet<()>> {
     let mut tasks = JoinSet::new();
     for Port { reserved, tls } in ports {
         reserved.listen()?;
-        let port = JoiningNodePort { links: Arc::clone(links), tls, answer: answer.clone() };
+        let port = JoiningNodePort {
+            links: Arc::clone(links),
+            tls,
+            answer: answer.clone(),
+            is_permitted: Arc::clone(is_permitted),
+        };
         tasks.spawn(port.accept(reserved.open()?));
     }
     Ok(tasks)
@@ -133,6 +143,7 @@ struct JoiningNodePort {
     links: Arc<Links>,
     tls: bool,
     answer: watch::Receiver<Answer>,
+    is_permitted: Arc<AtomicBool>,
 }
 
 impl JoiningNodePort {
@@ -167,7 +178,11 @@ impl JoiningNodePort {
         let hello = hello::accept(&mut stream).await?;
         let welcome = if hello.purpose() == Purpose::Bootstrap {
             let answer = self.answer.borrow().clone();
-            respond(&self.links, hello, |_| std::future::ready(answer)).await
+            let heard = |question: Question| {
+                self.is_permitted.fetch_or(question.permits_founding, Ordering::Relaxed);
+                std::future::ready(answer)
+            };
+            respond(&self.links, hello, heard).await
         } else {
             Welcome {
                 refusal: "the node at this address has no data, and waits to join".to_owned(),

@@ -113,6 +113,9 @@ pub(crate) struct Welcome {
     /// Whether the release of the caller is the reason for the refusal.
     #[prost(bool, tag = "12")]
     pub(crate) refuses_release: bool,
+    /// For [`Purpose::Describe`]: whether the member knows a leader of the catalog.
+    #[prost(bool, optional, tag = "13")]
+    pub(crate) has_leader: Option<bool>,
 }
 
 /// An entry of the member list for a new member.

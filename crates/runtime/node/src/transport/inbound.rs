@@ -152,6 +152,7 @@ impl PeerListener {
             welcome.members = self.describe().await;
             // Read the version after the list, so that it is not older than the catalog which lists the caller.
             welcome.cluster_version = self.inbound.needed_version().get();
+            welcome.has_leader = Some(self.inbound.has_leader());
         } else if hello.purpose() == Purpose::Join {
             self.join(hello, &mut welcome).await;
         } else if hello.purpose() == Purpose::Bootstrap {
@@ -191,7 +192,10 @@ impl PeerListener {
         if !is_member {
             return;
         }
-        let conflict = verifier.identities().conflict(node, self.transport.began.elapsed());
+        let is_former_peer = hello.cluster_id == self.own.cluster_id
+            && hello.has_new_directory == Some(verifier.own.id)
+            && verifier.accepts_directory(&hello.from);
+        let conflict = verifier.identities().conflict(node, is_former_peer);
         let Some(conflict) = conflict else { return };
         let its_urls = format!("{:.200}", hello.peer_urls.join(","));
         tracing::warn!(its_urls, "a node of an older cluster expects its member at this address");

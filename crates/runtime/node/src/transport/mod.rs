@@ -108,6 +108,9 @@ pub(crate) trait Inbound: Send + Sync + 'static {
     /// The cluster version that the release of each peer must support.
     fn needed_version(&self) -> ClusterVersion;
 
+    /// Whether this member knows a leader of the catalog.
+    fn has_leader(&self) -> bool;
+
     /// Whether `node` was removed from the cluster.
     fn was_removed(&self, node: NodeId) -> bool;
 
@@ -319,8 +322,13 @@ pub(crate) async fn describe(
 ) -> Result<Description, hello::HelloError> {
     let hello = links.hello(hello::Purpose::Describe);
     let (_, welcome) = outbound::dial_for_welcome(links, urls, &hello).await?;
-    let hello::Welcome { cluster_id, members, cluster_version, .. } = welcome;
-    Ok(Description { cluster_id, members, version: ClusterVersion::new(cluster_version) })
+    let hello::Welcome { cluster_id, members, cluster_version, has_leader, .. } = welcome;
+    Ok(Description {
+        cluster_id,
+        members,
+        version: ClusterVersion::new(cluster_version),
+        has_leader,
+    })
 }
 
 /// What a member tells a new one.
@@ -329,6 +337,8 @@ pub(crate) struct Description {
     pub(crate) members: Vec<hello::DescribedMember>,
     /// The version for the data directory of the new member.
     pub(crate) version: ClusterVersion,
+    /// `None` if the release of the member does not tell.
+    pub(crate) has_leader: Option<bool>,
 }
 
 /// Asks the first member that responds to add this node. Returns whether it has done so.

@@ -124,6 +124,13 @@ impl Verifier {
         (self.incarnations.of(member)? != process.incarnation).then_some(process.id)
     }
 
+    /// Whether this node knows no other data directory of a process's member.
+    pub(super) fn accepts_directory(&self, process: &Process) -> bool {
+        self.incarnations
+            .of(NodeId(process.member))
+            .is_none_or(|known| known == process.incarnation)
+    }
+
     /// Stores that a peer has found this node's disk rolled back, and ends all connections. Blocks for a sync.
     pub(super) fn set_rolled_back(&self) {
         if let Err(error) = self.files.mark(ROLLED_BACK) {

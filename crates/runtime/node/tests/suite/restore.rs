@@ -6,6 +6,7 @@ use crate::support::{configs, data, run, serves};
 use bytes::Bytes;
 use keyspace::{Request, Response};
 use mvcc::{LeaseId, Record, Revision, version_place};
+use node::FirstStart::KeepsRevisions;
 use node::{Config, Handle, Node, Restore, RestoreError, RestoredRevisions, restore};
 use proto::etcdserverpb as pb;
 
@@ -50,7 +51,7 @@ async fn range(handle: &Handle, key: &str, revision: i64) -> Vec<proto::mvccpb::
 fn a_restored_member_serves_its_data() {
     let dir = tempfile::tempdir().unwrap();
     let config = configs(dir.path(), 1).remove(0);
-    let identity = restore(&config, AT, history).unwrap();
+    let identity = restore(&config, AT, KeepsRevisions, history).unwrap();
     let node = Node::start(&config).unwrap();
     let handle = &data(&node);
     assert_eq!(
@@ -93,7 +94,7 @@ fn an_interrupted_restore_is_detected() {
     let dir = tempfile::tempdir().unwrap();
     let config = configs(dir.path(), 1).remove(0);
     let cut_off = catch_unwind(AssertUnwindSafe(|| {
-        restore(&config, AT, |restore| -> Result<(), RestoreError> {
+        restore(&config, AT, KeepsRevisions, |restore| -> Result<(), RestoreError> {
             history(restore)?;
             panic!("simulated power loss");
         })
@@ -101,10 +102,10 @@ fn an_interrupted_restore_is_detected() {
     assert!(cut_off.is_err());
     let refused = Node::start(&config).err().map(|error| error.to_string());
     assert!(refused.is_some_and(|why| why.contains("interrupted restore")));
-    let again = restore(&config, AT, history).unwrap_err().to_string();
+    let again = restore(&config, AT, KeepsRevisions, history).unwrap_err().to_string();
     assert!(again.contains("interrupted restore"), "{again}");
     std::fs::remove_dir_all(&config.data_dir).unwrap();
-    restore(&config, AT, history).unwrap();
+    restore(&config, AT, KeepsRevisions, history).unwrap();
 }
 
 #[test]
@@ -116,18 +117,21 @@ fn a_failed_restore_deletes_its_files() {
         history(restore)?;
         restore.commit(Revision(4), vec![])
     };
-    assert!(matches!(restore(&config, AT, fails), Err(RestoreError::History(_))));
+    assert!(matches!(restore(&config, AT, KeepsRevisions, fails), Err(RestoreError::History(_))));
     assert!(!config.data_dir.exists());
     std::fs::create_dir(&config.data_dir).unwrap();
-    assert!(restore(&config, AT, fails).is_err());
+    assert!(restore(&config, AT, KeepsRevisions, fails).is_err());
     assert_eq!(std::fs::read_dir(&config.data_dir).unwrap().count(), 0);
     std::fs::create_dir(config.data_dir.join("lost+found")).unwrap();
-    restore(&config, AT, history).unwrap();
+    restore(&config, AT, KeepsRevisions, history).unwrap();
     let before = std::fs::read(config.data_dir.join("identity")).unwrap();
-    assert!(matches!(restore(&config, AT, history), Err(RestoreError::Occupied { .. })));
+    assert!(matches!(
+        restore(&config, AT, KeepsRevisions, history),
+        Err(RestoreError::Occupied { .. })
+    ));
     assert_eq!(std::fs::read(config.data_dir.join("identity")).unwrap(), before);
     let elsewhere = Config { data_dir: dir.path().join("other"), ..config.clone() };
-    let refused = restore(&elsewhere, AT, history).unwrap_err().to_string();
+    let refused = restore(&elsewhere, AT, KeepsRevisions, history).unwrap_err().to_string();
     assert!(refused.contains("directory of the log is not empty"), "{refused}");
     assert!(!elsewhere.data_dir.exists());
     Node::start(&config).unwrap().stop();

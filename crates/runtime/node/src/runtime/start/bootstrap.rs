@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use catalog::InitialMember;
@@ -15,7 +15,7 @@ use storage::{DataDir, DataDirError, Identity};
 use tokio::sync::watch;
 use vfs::{Disk as _, RealDisk};
 
-use super::{Node, StartError, create, refuse_etcd, refuse_ownerless, refuse_unfinished};
+use super::{Node, StartError, create, founding, refuse_foreign_files, refuse_unfinished};
 use crate::handle::NodeResources;
 use crate::side_files::{INITIAL_MEMBERS, JOINING, NEW_ID, OF_MEMBER, REMOVED, SideFiles};
 use crate::transport::bootstrap::{Question, QuestionError, ask, listen};
@@ -27,13 +27,14 @@ use crate::{Config, InitialState, NodeSet};
 const REPLICAS_PAUSE: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Gives a node of a [`NodeSet`] its place in a cluster, so that [`Node::start`] can start it. Returns at once for other nodes, and
-    /// for members. Otherwise it may wait for ever, and calls `waits` with the reason after each round. The future can be dropped at any time.
+    /// Prepares a node without data for [`Node::start`]: gives a node of a [`NodeSet`] its place in a cluster, or waits for
+    /// [`init`](crate::init) if the node needs it. It may wait for ever, and regularly calls `waits` with the reason. The future can be
+    /// dropped at any time.
     ///
     /// # Errors
     /// If a setting, a peer port or the data directory cannot be used.
     pub async fn bootstrap(config: &Config, waits: impl Fn(&str)) -> Result<(), StartError> {
-        let Some(set) = &config.set else { return Ok(()) };
+        let Some(set) = &config.set else { return founding::wait(config, waits).await };
         set_aside_if_removed(&DataDir::open(RealDisk, &config.data_dir)?)?;
         let mut data = DataDir::open(RealDisk, &config.data_dir)?;
         if data.identity().is_some() {
@@ -41,8 +42,7 @@ impl Node {
         }
         config.validate().map_err(StartError::Config)?;
         refuse_unfinished(&data)?;
-        refuse_etcd(&data)?;
-        refuse_ownerless(config, &data)?;
+        refuse_foreign_files(config)?;
         let files = data.side_files();
         let (id, cluster) = loop {
             let id = joining_node_id(&files)?;
@@ -105,10 +105,18 @@ async fn decide(
     let ports = transport::bind(&config.listen_peer_urls)?;
     let mut joining_node = JoiningNode::new(id, set.own_url(), set.urls());
     let (answer, latest) = watch::channel(joining_node.answer());
-    let mut listeners = listen(&links, ports, &latest)?;
+    let is_permitted = Arc::new(AtomicBool::new(false));
+    let mut listeners = listen(&links, ports, &latest, &is_permitted)?;
     let cluster = loop {
-        let question =
-            Question { id, url: set.own_url(), joins: joining_node.joins(), nonce: random()? };
+        let awaits_init = founding::awaits_init(config)? && !is_permitted.load(Ordering::Relaxed);
+        joining_node.hold_founding(awaits_init.then(|| founding::advice_for_set(config)));
+        let question = Question {
+            id,
+            url: set.own_url(),
+            joins: joining_node.joins(),
+            nonce: random()?,
+            permits_founding: false,
+        };
         let results = round(&links, &joining_node, &question).await;
         match joining_node.round_ended(results) {
             Decision::Start(cluster) => break Some(cluster),

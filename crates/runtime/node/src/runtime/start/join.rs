@@ -169,7 +169,7 @@ async fn ask_member(
 }
 
 fn second_life(config: &Config, id: u64, what: &str, witness: &str) -> StartError {
-    let name = &config.name;
+    let name = text::shell::word(&config.name);
     StartError::Join(format!(
         "member {id:x} ({name}) {what}, according to {witness}, but its data directory is empty. Its votes and \
          acknowledged writes are lost, so it cannot continue. Run `quorate node repair`; or remove it (`quorate member remove \
@@ -299,7 +299,7 @@ async fn identify(
     config: &Config,
     links: &Links,
 ) -> Result<(Identity, ClusterVersion), NoIdentity> {
-    let Description { cluster_id, members, version } =
+    let Description { cluster_id, members, version, .. } =
         ask_members(config, links).await.map_err(NoIdentity::Final)?;
     let own: BTreeSet<&String> = config.advertise_peer_urls.iter().collect();
     let me = members.iter().find(|m| m.peer_urls.iter().collect::<BTreeSet<_>>() == own);
@@ -331,8 +331,8 @@ fn unknown_member(config: &Config) -> StartError {
         "the cluster has no member with the peer URLs {:?}: run `quorate member add {} \
          --peer-urls={}` first",
         config.advertise_peer_urls,
-        config.name,
-        config.advertise_peer_urls.join(",")
+        text::shell::word(&config.name),
+        text::shell::word(config.advertise_peer_urls.join(","))
     ))
 }
 

@@ -12,6 +12,7 @@ use vfs::RealDisk;
 
 use super::{StartError, engine_options, open_log, refuse_unfinished, unreadable};
 use crate::runtime::{force, ranges};
+use crate::side_files::{FORCED, FOUNDED};
 use crate::{Config, state_engine};
 
 /// What a node knows after [`relocate`].
@@ -95,6 +96,9 @@ pub fn relocate(
     }
     boot::write_relocation(&data.side_files(), &relocation)?;
     if let Some(cluster_id) = relocation.copy {
+        // These marks describe the original.
+        data.side_files().remove(FORCED)?;
+        data.side_files().remove(FOUNDED)?;
         identity.cluster_id = cluster_id;
         data.change_owner(identity)?;
     }
@@ -130,7 +134,7 @@ fn by_id(
 }
 
 /// Applies the whole log of the catalog, only in memory. The flushed state may lack members.
-fn latest_catalog(
+pub(super) fn latest_catalog(
     config: &Config,
     data: &DataDir<RealDisk>,
     identity: Identity,
