@@ -13,7 +13,9 @@ audit-log: /var/log/quorate/audit.log
 # listen-peer-urls: https://10.0.0.1:2380
 # initial-advertise-peer-urls: https://10.0.0.1:2380
 #
-# Each node but the first one joins, with a token from `quorate node token`.
+# With such an address, the first node needs this command once:
+#   runuser -u quorate -- quorate init --config-file /etc/quorate/quorate.yaml
+# Each other node joins, with a token from `quorate node token`.
 # join: https://10.0.0.2:2380
 # join-token: TOKEN
 #

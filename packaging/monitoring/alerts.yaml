@@ -278,6 +278,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot keep the services of a keyspace current, or a list of keys is close to its limit. See `quorate status`."
           runbook: runbooks.md#service-discovery-is-impaired
+      - alert: QuorateForgottenOption
+        expr: quorate_problems{job="quorate",kind="forgotten_option"} > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} still has --force-new-cluster, which it ignores. See `quorate status`."
+          runbook: runbooks.md#continue-with-one-member
       - alert: QuoratePlacementPaused
         expr: max by (kind) (quorate_problems{job="quorate",kind="placement_paused"}) > 0
         for: 2h

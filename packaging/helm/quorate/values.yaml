@@ -43,6 +43,9 @@ cluster:
   existingSecretKey: secret
   # The DNS domain of Kubernetes.
   domain: cluster.local
+  # Whether `helm install` runs a Job that permits the pods to found their cluster. `helm template` and Argo CD cannot tell an
+  # installation from an upgrade, so with them set this to false once the cluster exists.
+  init: true
 
 auth:
   enabled: true

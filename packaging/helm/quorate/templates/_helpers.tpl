@@ -48,6 +48,20 @@
 {{ tpl (.Values.tls.serverSecret | default "") . | default (printf "%s-server-tls" (include "quorate.name" .)) }}
 {{- end }}
 
+{{- define "quorate.clusterSecret" -}}
+{{ tpl (.Values.cluster.existingSecret | default "") . | default (printf "%s-cluster" (include "quorate.name" .)) }}
+{{- end }}
+
+{{- define "quorate.peerSecret" -}}
+{{ tpl (.Values.tls.peerSecret | default "") . | default (printf "%s-peer-tls" (include "quorate.name" .)) }}
+{{- end }}
+
+{{/* The pod of the Job has another name than the nodes, so that no Service or budget selects it. */}}
+{{- define "quorate.initSelector" -}}
+app.kubernetes.io/name: {{ printf "%s-init" (include "quorate.chartName" .) | quote }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
 {{- define "quorate.selector" -}}
 app.kubernetes.io/name: {{ include "quorate.chartName" . | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}

@@ -15,6 +15,9 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "quorate.selector" . | nindent 14 }}
+        - podSelector:
+            matchLabels:
+              {{- include "quorate.initSelector" . | nindent 14 }}
       ports: [{port: 2379}, {port: 2380}]
     {{- /* A rule with an empty list of sources would admit everyone, so it is left out. */}}
     {{- with .Values.networkPolicy.clients }}

@@ -3,13 +3,13 @@
 {{- $scheme := include "quorate.scheme" . }}
 
 {{- /* The Secret for each directory below /etc/quorate. */}}
-{{- $secrets := dict "cluster" (tpl (.Values.cluster.existingSecret | default "") . | default (printf "%s-cluster" $name)) }}
+{{- $secrets := dict "cluster" (include "quorate.clusterSecret" .) }}
 {{- if .Values.auth.enabled }}
 {{- $_ := set $secrets "root" (include "quorate.rootSecret" .) }}
 {{- end }}
 {{- if .Values.tls.enabled }}
 {{- $_ := set $secrets "server-tls" (include "quorate.serverSecret" .) }}
-{{- $_ := set $secrets "peer-tls" (tpl (.Values.tls.peerSecret | default "") . | default (printf "%s-peer-tls" $name)) }}
+{{- $_ := set $secrets "peer-tls" (include "quorate.peerSecret" .) }}
 {{- end }}
 {{- with .Values.backup.credentialsSecret }}
 {{- $_ := set $secrets "backup-store" (tpl . $) }}

@@ -50,6 +50,7 @@ const RECORD_BYTES: usize = 128;
 /// A release of the chart, and its pods.
 pub struct StatefulSet {
     pods: BTreeMap<usize, Pod>,
+    init: Option<Pod>,
     objects: Objects,
     /// The addresses behind the Service.
     ready: watch::Sender<Vec<String>>,
@@ -68,6 +69,7 @@ impl StatefulSet {
         namespaces::create_bridge(GATEWAY)?;
         let mut set = Self {
             pods: BTreeMap::new(),
+            init: None,
             objects: Objects::render(options)?,
             ready: watch::Sender::default(),
             last_host: 0,
@@ -95,7 +97,7 @@ impl StatefulSet {
     pub fn upgrade(&mut self, options: &str) -> Result<bool> {
         let before = self.spec()?["template"].clone();
         self.objects.0.retain(|object| object["kind"] == "Secret");
-        self.objects.0.extend(Objects::render(options)?.0);
+        self.objects.0.extend(Objects::render(&format!("--is-upgrade {options}"))?.0);
         Ok(self.spec()?["template"] != before)
     }
 
@@ -171,6 +173,18 @@ impl StatefulSet {
             pod.start_container()?;
             self.pods.insert(number, pod);
         }
+        Ok(())
+    }
+
+    /// Starts the Job that permits the pods to found their cluster. The test does this where Helm would install the release.
+    pub fn start_init(&mut self) -> Result<()> {
+        self.last_host += 1;
+        let job = self.objects.get("Job", &format!("{NAME}-init"))?;
+        let spec = &job["spec"]["template"]["spec"];
+        let directory = self.directory.path();
+        let mut pod = Pod::new("init".to_owned(), self.last_host, spec, &self.objects, directory)?;
+        pod.start_container()?;
+        self.init = Some(pod);
         Ok(())
     }
 

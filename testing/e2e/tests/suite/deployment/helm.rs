@@ -34,6 +34,14 @@ fn the_chart_is_valid_and_refuses_wrong_values() -> Result<()> {
         let error = Objects::render(&format!("--set {value}")).map(|_| String::new());
         refused(error, reason)?;
     }
+    for (options, has_init) in
+        [("", true), ("--is-upgrade", false), ("--set cluster.init=false", false)]
+    {
+        ensure!(
+            Objects::render(options)?.get("Job", "quorate-init").is_ok() == has_init,
+            "{options}"
+        );
+    }
     let objects = Objects::render(OWN_SECRETS)?;
     ensure!(objects.0.iter().all(|object| object["kind"] != "Secret"));
     let image = &objects.get("StatefulSet", "quorate")?["spec"]["template"]["spec"]["containers"]
@@ -185,6 +193,10 @@ fn an_api_server_accepts_the_release_and_its_pods() {
             let claim = json!({ "name": "data", "persistentVolumeClaim": { "claimName": "data" } });
             pod["spec"]["volumes"] =
                 items(&pod["spec"]["volumes"]).cloned().chain([claim]).collect();
+            server.send("POST", &format!("/api/v1/namespaces/{NAMESPACE}/pods"), &pod)?;
+            let mut pod =
+                get("apis/batch", &format!("jobs/{release}-init"))?["spec"]["template"].take();
+            pod["metadata"]["name"] = format!("{release}-init").into();
             server.send("POST", &format!("/api/v1/namespaces/{NAMESPACE}/pods"), &pod)?;
         }
 

@@ -20,6 +20,7 @@ const OPTIONS: &str = "--set extraArgs={--bcrypt-cost=4}";
 fn cluster() -> Result<StatefulSet> {
     let mut set = StatefulSet::install(OPTIONS)?;
     set.start(&[0, 1, 2])?;
+    set.start_init()?;
     settle(&mut set, 3)?;
     for line in ["put k kept", "keyspace create shop --anonymous", "put k kept --keyspace=shop"] {
         set.exec(0, line)?;
@@ -84,6 +85,8 @@ fn the_first_start_works_in_any_order_and_never_serves_without_a_password() {
                 }
             });
             set.start(&[last])?;
+            set.wait_for_reason(0, "quorate init")?;
+            set.start_init()?;
             settle(&mut set, 3)?;
             set.wait_until(|_| {
                 intruder.is_finished().then_some(()).context("the intruder has no response")
@@ -109,6 +112,7 @@ fn a_partition_delays_the_first_start() {
     in_own_network(|| {
         let mut set = StatefulSet::install(OPTIONS)?;
         set.start(&[2])?;
+        set.start_init()?;
         set.set_connected(2, false);
         set.start(&[0, 1])?;
         set.wait_for_reason(0, "No answer from https://quorate-2.")?;
@@ -297,6 +301,7 @@ fn the_backups_of_the_values_survive_the_loss_of_all_volumes() {
         set.set_secret("s3", "credentials", &std::fs::read_to_string(store.credentials_file())?);
         set.set_secret("key", "key", &"7".repeat(64));
         set.start(&[0, 1, 2])?;
+        set.start_init()?;
         // The store may have the backups of a lost cluster.
         set.wait_until(|set| refused(set.exec(0, "status"), "cannot look for earlier backups"))?;
         refused(set.readiness(0), "waits for")?;
@@ -316,6 +321,8 @@ fn the_backups_of_the_values_survive_the_loss_of_all_volumes() {
 
         (0..3).try_for_each(|number| set.lose_volume(number))?;
         set.start(&[0, 1, 2])?;
+        set.wait_for_reason(0, "quorate init --data-dir /data/quorate")?;
+        set.exec(0, "init --data-dir /data/quorate")?;
         let all_wait = |set: &mut StatefulSet| {
             (0..3)
                 .try_for_each(|number| set.wait_for_reason(number, "quorate backup restore --all"))
@@ -342,6 +349,7 @@ fn the_values_for_discovery_open_its_ports() {
         let mut set = StatefulSet::install(&format!("{OPTIONS} --set {values}"))?;
         set.set_secret("a", "b", "secret");
         set.start(&[0, 1, 2])?;
+        set.start_init()?;
         settle(&mut set, 3)?;
         set.exec(0, "keyspace update default --publish-dns")?;
         let mut client = e2e::consul::Client::new(format!("{}:8500", set.address(1)).parse()?)
