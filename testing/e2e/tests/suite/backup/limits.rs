@@ -139,7 +139,9 @@ fn transfer(
             let options = format!("--initial-cluster {all} --initial-advertise-peer-urls {url}");
             with_little_memory(
                 &first,
-                &format!("snapshot restore {file} --name m1 --data-dir {dir} {options}"),
+                &format!(
+                    "snapshot restore {file} --name m1 --data-dir {dir} {options} --bump-revision 0"
+                ),
             )
         })?;
         // The health check fails while an alarm is active.

@@ -35,7 +35,7 @@ impl<'a> Secure<'a> {
             let mut command = Command::new(tool);
             command.args(["snapshot", "restore"]).arg(file).arg("--data-dir").arg(&member.data_dir);
             command.args(["--name", &member.name, "--initial-cluster", &member.initial_cluster]);
-            command.args(["--initial-cluster-token", &member.token]);
+            command.args(["--initial-cluster-token", &member.token, "--bump-revision=0"]);
             output(command.args(["--initial-advertise-peer-urls", &member.peer_url()])).map(drop)
         };
         let cluster = Cluster::spawn_as(&program, members, |member| member.tls = true, restore)?;

@@ -390,7 +390,7 @@ fn restored(source: &e2e::tools::Program, subject: &e2e::tools::Program) -> Resu
     let cluster = e2e::cluster::Cluster::spawn_after(subject, 3, |member| {
         let line = format!(
             "snapshot restore backup.db --data-dir {} --name {} --initial-cluster {} \
-             --initial-cluster-token {} --initial-advertise-peer-urls {}",
+             --initial-cluster-token {} --initial-advertise-peer-urls {} --bump-revision 0",
             member.data_dir.display(),
             member.name,
             member.initial_cluster,

@@ -87,10 +87,10 @@ fn an_older_disk_continues_only_by_force_and_removes_no_other_node() -> Result<(
     // The node itself remembers, when no peer can tell it.
     side.cluster.servers[1..].iter_mut().try_for_each(Server::pause)?;
     start_and_expect_end(&mut side.cluster.servers[0])?;
-    side.cluster.servers[1..].iter_mut().try_for_each(Server::resume)?;
-    let force = ["--force-new-cluster", "--force-new-cluster-bump-amount=1000000000"];
-    side.cluster.servers[0].settings.program.extra.extend(force.map(String::from));
+    side.cluster.servers[0].settings.program.extra.push("--force-new-cluster".to_owned());
     side.restart()?;
+    side.cluster.servers[0].wait_ready()?;
+    side.cluster.servers[1..].iter_mut().try_for_each(Server::resume)?;
     side.cluster.wait_ready()?;
     ensure!(eventually("a write", || side.connect(0, None)?.put("key"))? > 1_000_000_000);
     // A removed node would end within this time.
@@ -159,10 +159,10 @@ fn a_first_node_that_has_lost_its_disk_ends_and_is_repaired() -> Result<()> {
     start_and_expect_end(node)
 }
 
-/// The operator may have given up the old cluster, so the node must not end.
+/// Only the operator can say that the old cluster is given up.
 #[test]
 #[ignore = "ci: starts a cluster"]
-fn a_first_node_that_has_served_again_reports_its_old_peer() -> Result<()> {
+fn a_first_node_that_has_served_again_ends_for_its_old_peer_until_it_is_forced() -> Result<()> {
     let mut cluster = e2e::cluster::Cluster::start(&e2e::tools::quorate()?, 1)?;
     let first = cluster.endpoints();
     let token = format!("--join-token={}", run(&first, "node token")?);
@@ -175,6 +175,9 @@ fn a_first_node_that_has_served_again_reports_its_old_peer() -> Result<()> {
     node.terminate()?;
     node.restart()?;
     old.restart()?;
+    ensure!(!node.wait_exit(TIMEOUT)?.success(), "{}", node.log_end());
+    node.settings.program.extra.push("--force-new-cluster".to_owned());
+    node.restart()?;
     status(&first, "the nodes of an older cluster still run", true)?;
     old.kill()?;
     status(&first, "older cluster", false)?;

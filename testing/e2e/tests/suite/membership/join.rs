@@ -80,7 +80,7 @@ fn an_initial_member_that_has_lost_its_data_cannot_start_again() {
 /// log has other entries at the same positions.
 #[test]
 #[ignore = "ci: needs the server's binary"]
-fn a_member_refuses_the_cluster_that_two_others_have_bootstrapped_again() {
+fn two_members_that_have_bootstrapped_again_end_when_the_third_reaches_them() {
     check((|| {
         let mut cluster = Cluster::start(&quorate()?, 3)?;
         let [first, third] = [0, 2].map(|at| cluster.servers[at].settings.endpoint());
@@ -97,12 +97,9 @@ fn a_member_refuses_the_cluster_that_two_others_have_bootstrapped_again() {
         wait_for("the second cluster", TIMEOUT, || run(&first, "put k new").ok())?;
 
         cluster.servers[2].restart()?;
-        for endpoint in [&first, &third] {
-            crate::tenants::quarantined_replicas::status(
-                endpoint,
-                "node m1 has lost its data, and has started again",
-                true,
-            )?;
+        for server in &mut cluster.servers[..2] {
+            ensure!(!server.wait_exit(TIMEOUT)?.success(), "{}", server.log_end());
+            ensure!(server.log_end().contains("was emptied"), "{}", server.log_end());
         }
         let mut get = Command::new(quorate()?.path);
         let read = output(get.args(["get", "k", "--command-timeout=3s", "--endpoints", &third]));

@@ -3,6 +3,7 @@
 mod catch_up;
 mod cluster;
 mod discovery;
+mod founding;
 mod identities;
 mod join;
 mod nodes;

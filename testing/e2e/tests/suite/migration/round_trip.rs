@@ -165,7 +165,11 @@ fn moved(from: &Cluster, version: Version, tool: &Path, program: &Program) -> Re
     let mut cluster = Cluster::spawn_after(program, 1, |member| {
         let (name, dir, url) = (&member.name, member.data_dir.display(), member.peer_url());
         let options = format!("--initial-cluster {name}={url} --initial-advertise-peer-urls {url}");
-        run(tool, &format!("snapshot restore {file} --name {name} --data-dir {dir} {options}"))
+        let history = if program.is_etcd() { "" } else { " --bump-revision 0" };
+        run(
+            tool,
+            &format!("snapshot restore {file} --name {name} --data-dir {dir} {options}{history}"),
+        )
     })?;
     cluster.wait_ready()?;
     Ok(cluster)

@@ -384,6 +384,19 @@ fn mix_releases(node: &mut e2e::server::Server, alerts: &ProblemAlerts) -> Resul
     Ok(())
 }
 
+#[test]
+#[ignore = "night: needs Prometheus"]
+fn a_forgotten_option_has_an_alert() -> Result<()> {
+    let mut cluster = Cluster::start(&quorate()?.with(&["--force-new-cluster"]), 1)?;
+    let alerts = ProblemAlerts::start(&cluster)?;
+    alerts.fire(&["forgotten_option"])?;
+    let node = &mut cluster.servers[0];
+    node.terminate()?;
+    node.settings.program = quorate()?;
+    node.restart()?;
+    alerts.fire(&[])
+}
+
 fn cause_problems_of_nodes() -> Result<()> {
     let (disk, mut slow) = (SmallDisk::mount(2048)?, None);
     let mut cluster = Cluster::spawn_with(&quorate()?, 3, |node| {
