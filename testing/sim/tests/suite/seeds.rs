@@ -91,19 +91,19 @@ fn only_range_leases_need_clocks_that_continue_during_pauses() {
     assert!((1..=60).any(|seed| violation(seed, Support::Leased).is_some()));
 }
 
-/// These plans have once violated a rule. docs/internals/post-mortems.md says why.
+/// These plans have once violated a rule. docs/internals/invariants.md names it.
 #[test]
 #[ignore = "ci: simulates many clusters"]
 fn stored_plans_are_clean() {
     let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("kept");
     let reasons =
-        std::fs::read_to_string(kept.join("../../../docs/internals/post-mortems.md")).unwrap();
+        std::fs::read_to_string(kept.join("../../../docs/internals/invariants.md")).unwrap();
     let mut count = 0;
     for file in std::fs::read_dir(kept).unwrap() {
         let path = file.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
         let Some(stem) = name.strip_suffix(".json") else { continue };
-        assert!(reasons.contains(&format!("`{stem}`")), "post-mortems.md does not explain {name}");
+        assert!(reasons.contains(&format!("`{stem}`")), "invariants.md does not explain {name}");
         let plan: Plan = serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
         assert_clean(&format!("testing/sim/kept/{name}"), &plan);
         count += 1;

@@ -169,6 +169,7 @@ fn a_new_watch_begins_after_the_sequencer_while_the_hub_lags() {
     assert_eq!(case.told(new), ["progress 2"]);
 }
 
+/// No event after a serializable list is lost.
 #[test]
 fn list_then_watch_on_lagging_replica() {
     let mut case = Case::new();
@@ -232,6 +233,7 @@ fn request_progress_during_writes() {
     );
 }
 
+/// A progress notification arrives, and is never below an event that was sent.
 #[test]
 fn progress_under_constant_remote_writes() {
     request_progress_during_writes();

@@ -87,6 +87,7 @@ fn a_merge_continues_with_new_leaders_and_writes_to_the_left_range() {
     }
 }
 
+/// The write changes a staged key, and leaves no event.
 #[test]
 fn compacted_write_between_steps_survives() {
     let mut keyspace = after_one_step();
@@ -106,6 +107,7 @@ fn compacted_write_between_steps_survives() {
     assert_eq!(list(&mut keyspace), "a=@7 x=new@6 y=@3 z=@4");
 }
 
+/// A former leader of the left range reports its progress.
 #[test]
 fn older_cursor_stages_no_key_twice() {
     let mut keyspace = keyspace();

@@ -173,6 +173,7 @@ fn reads_do_not_depend_on_boundaries_pages_or_replicas() {
     assert!(compared > 9_000, "{compared}");
 }
 
+/// The sequencer's state is from before a compaction, a split or a merge.
 #[test]
 fn old_sequencer_state_gets_no_wrong_answer() {
     let (mut twins, limits) = (Twins::new(0), Limits::default());

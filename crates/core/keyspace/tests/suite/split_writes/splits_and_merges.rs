@@ -63,6 +63,7 @@ fn a_right_hand_starts_with_the_last_revision_of_its_keys() {
     assert_eq!(row.unwrap().revision, 2);
 }
 
+/// The write either prevents the merge, or follows it.
 #[test]
 fn write_during_merge_survives() {
     let mut outcomes = std::collections::BTreeSet::new();

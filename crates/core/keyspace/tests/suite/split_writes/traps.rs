@@ -1,4 +1,4 @@
-//! Schedules in which a plausible implementation goes wrong. `docs/internals/split-protocol.md` lists them.
+//! Schedules in which a plausible implementation goes wrong. `docs/design/splits.md` has the rules.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,6 +103,7 @@ fn send_intents(keyspace: &mut Keyspace) {
     keyspace.run(&[SEQUENCER, A, B, C, SEQUENCER]);
 }
 
+/// The leader sees a new epoch before it has applied an accepted write.
 #[test]
 fn new_epoch_repeats_no_accepted_write() {
     let keyspace = &mut Keyspace::new();
@@ -117,6 +118,7 @@ fn new_epoch_repeats_no_accepted_write() {
     assert_eq!((keyspace.aborted_writes, &*list(keyspace)), (1, "a=1@2 aa=2@3"));
 }
 
+/// The former leader's uncommitted write has the index of a decided one.
 #[test]
 fn former_leader_ignores_decision() {
     let keyspace = &mut Keyspace::new();
@@ -141,6 +143,7 @@ fn former_leader_ignores_decision() {
     assert_eq!(list(keyspace), "a=new@2");
 }
 
+/// The local sequencer lags, but the revision is not in the future.
 #[test]
 fn txn_reads_revision_of_other_range() {
     let (keyspace, requests) = (&mut Keyspace::new(), [put("z", "1"), put_and_read(2)]);
@@ -171,6 +174,7 @@ fn a_write_cannot_read_a_compacted_revision() {
     assert_eq!([A, C].map(|at| keyspace.ranges[at].machine.view().compacted().0), [0, 2]);
 }
 
+/// A creation, a put, a compare and a get are in flight together.
 #[test]
 fn no_provisional_revision_escapes() {
     let check = Request::Txn(pb::TxnRequest {
@@ -196,6 +200,7 @@ fn no_provisional_revision_escapes() {
     }
 }
 
+/// The leader of the data range has not heard of the lease.
 #[test]
 fn grant_then_put_aborts_nothing_else() {
     let keyspace = &mut Keyspace::new();
@@ -229,6 +234,7 @@ fn no_write_builds_on_an_aborted_one() {
     );
 }
 
+/// `ignore_value` fails in one range, and another range has a put.
 #[test]
 fn failed_intent_changes_nothing() {
     let keyspace = &mut Keyspace::new();
@@ -240,6 +246,7 @@ fn failed_intent_changes_nothing() {
     assert_eq!((&*list(keyspace), keyspace.local_sequencer.view().revision().0), ("", 1));
 }
 
+/// Both transactions finish without a timeout.
 #[test]
 fn intents_in_opposite_order() {
     let keyspace = &mut Keyspace::new();
@@ -250,6 +257,7 @@ fn intents_in_opposite_order() {
     assert!(["a=1@3 z=1@3", "a=2@3 z=2@3"].contains(&&*list(keyspace)));
 }
 
+/// Another client keeps changing the result of the compare.
 #[test]
 fn hot_compare_needs_two_attempts() {
     let keyspace = &mut Keyspace::new();
@@ -267,6 +275,7 @@ fn hot_compare_needs_two_attempts() {
     assert_eq!(keyspace.intents_sent, 4);
 }
 
+/// One intent takes five seconds.
 #[test]
 fn long_delete_completes() {
     let keyspace = &mut Keyspace::new();
@@ -300,6 +309,7 @@ fn a_silent_range_holds_up_others_only_once() {
     assert_eq!(list(keyspace), "a=1@4 aa=@3 z=1@4");
 }
 
+/// The decision either survives its leader, or is lost with it.
 #[test]
 fn sequencer_failover_applies_once() {
     for survives in [true, false] {
@@ -341,6 +351,7 @@ fn with_lease() -> Keyspace {
     keyspace
 }
 
+/// A keep-alive gets the TTL 0, and then the sequencer's leader fails.
 #[test]
 fn expired_lease_stays_expired() {
     let keyspace = &mut with_lease();
@@ -392,6 +403,7 @@ fn changes_keep_their_positions() {
     assert!(position(C) < position(A));
 }
 
+/// The sequencer has forgotten the decision, and 32 MiB precede its resolution record.
 #[test]
 fn resolution_beyond_apply_window() {
     let limits = Limits { write_batch_bytes_max: 64 << 20, ..Limits::default() };
@@ -406,6 +418,7 @@ fn resolution_beyond_apply_window() {
     keyspace.assert_catches_up(A, replica(A, &limits));
 }
 
+/// The snapshot is taken at the applied index.
 #[test]
 fn snapshot_keeps_undecided_writes() {
     let keyspace = &mut Keyspace::new();
