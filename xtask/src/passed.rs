@@ -1,7 +1,8 @@
 //! Remembers which versions of the code have passed which tests.
 //!
 //! A version is the hash of the compiler's version and of some tracked files. It leaves out the Markdown pages that no test
-//! executes, so a commit that only changes docs does not invalidate a long test. The notes are files in the build directory.
+//! executes, and the recorded results. So a commit that changes only these does not invalidate a long test. The notes are files in the
+//! build directory.
 //!
 //! A note must never claim more than was tested. So there is none while a file has uncommitted changes, while a variable changes
 //! what tests do, or if the code has changed since the task began.
@@ -18,10 +19,13 @@ const TESTED_PAGES: [&str; 7] = [
     "docs/getting-started.md",
     "docs/guides/install.md",
     "docs/guides/runbooks.md",
-    "docs/internals/post-mortems.md",
+    "docs/internals/invariants.md",
     "docs/lessons.md",
     "docs/tutorial.md",
 ];
+
+/// The directory into which the night and the qualification write their results while they run.
+pub(crate) const RESULTS: &str = "xtask/results/";
 
 /// The directories whose pages are part of their crates.
 const CRATES: [&str; 3] = ["crates/", "lab/", "lib/"];
@@ -35,6 +39,9 @@ const VARIABLE_PREFIXES: [&str; 4] = ["QUORATE_", "RAFT_", "LIVENESS_", "GROUPS_
 /// Whether a line of git's output ends with a file that can affect a test.
 fn is_code(line: &&str) -> bool {
     let path = line.rsplit([' ', '\t']).next().unwrap_or(line);
+    if path.starts_with(RESULTS) {
+        return false;
+    }
     !line.ends_with(".md")
         || TESTED_PAGES.contains(&path)
         || CRATES.iter().any(|directory| path.starts_with(directory))
@@ -142,6 +149,13 @@ mod tests {
         assert!(is_code(&"100644 blob 12ab\tlab/protocols/src/flp/essay.md"));
         assert!(!is_code(&" M docs/internals/verification.md") && !is_code(&" M STYLE.md"));
         assert!(TESTED_PAGES.iter().all(|page| crate::run::root().join(page).exists()));
+    }
+
+    #[test]
+    fn recording_a_result_does_not_change_the_code() {
+        assert!(!is_code(&" M xtask/results/night.tsv"));
+        assert!(!is_code(&"100644 blob 12ab\txtask/results/variants.tsv"));
+        assert!(is_code(&" M xtask/src/night/results.rs"));
     }
 
     #[test]

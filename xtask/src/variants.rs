@@ -10,17 +10,18 @@ use std::fmt::Write as _;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::page;
-use crate::run::{program, root};
+use crate::run::{self, program, root};
 use crate::runner::{self, Runner};
 use crate::suite::{Suite, Test};
 
 const TEST: &str = "every_variant_is_caught";
 const COMMENT: &str = "// broken ";
 const PAGE: &str = "docs/internals/verification.md";
+/// The latest results, as a table with tabs between its cells.
+const FILE: &str = "xtask/results/variants.tsv";
 
-/// The length at which the page cuts off a finding, in characters.
-const PAGE_CHARS_MAX: usize = 90;
+/// The length at which the table cuts off a finding, in characters.
+const FINDING_CHARS_MAX: usize = 90;
 
 /// The known mistakes of docs/internals/verification.md that a variant must stand for.
 const MISTAKES: std::ops::RangeInclusive<u8> = 1..=19;
@@ -65,7 +66,7 @@ pub(crate) fn is_search(test: &Test) -> bool {
     test.name().contains(TEST) && !test.package().starts_with("lab")
 }
 
-/// Runs all searches. With `write`, the table in docs/internals/verification.md is replaced. Returns the number of variants.
+/// Runs all searches. With `write`, the table replaces [`FILE`]. Returns the number of variants.
 pub(crate) fn run(suite: &Suite, write: bool) -> Result<usize> {
     let finished = Runner::default().run(suite.select(is_search), |_| Ok(()))?;
     let lines = finished.iter().flat_map(|result| result.output.lines());
@@ -76,7 +77,7 @@ pub(crate) fn run(suite: &Suite, write: bool) -> Result<usize> {
     check(&rows, &described()?)?;
     runner::all_passed(&finished)?;
     if write {
-        page::replace(PAGE, "variants", &table(&rows))?;
+        run::write(&root().join(FILE), table(&rows))?;
     }
     let count = rows.iter().map(|row| &row.name).collect::<BTreeSet<_>>().len();
     println!("{count} broken variants, all caught");
@@ -108,21 +109,17 @@ fn check(rows: &[Row], described: &BTreeSet<String>) -> Result<()> {
     Ok(())
 }
 
+/// `seeds` is the number of seeds until a checker found the variant.
 fn table(rows: &[Row]) -> String {
-    let mut table = String::from(
-        "| mistake | harness | variant | seeds | ms | finding |\n|---|---|---|---|---|---|\n",
-    );
+    let mut table = String::from("mistake\tharness\tvariant\tseeds\tms\tfinding\n");
     for row in rows {
-        let mut finding: String = row.finding.chars().take(PAGE_CHARS_MAX).collect();
+        let mut finding: String = row.finding.chars().take(FINDING_CHARS_MAX).collect();
         if finding.len() < row.finding.len() {
             finding.push_str("...");
         }
-        // Only these two characters have a meaning between backticks in a table.
-        let finding = finding.replace('`', "'").replace('|', "\\|");
         let mistake = row.mistake.map_or_else(|| "-".to_owned(), |number| number.to_string());
         let Row { harness, name, seeds, ms, .. } = row;
-        let _infallible =
-            writeln!(table, "| {mistake} | {harness} | {name} | {seeds} | {ms} | `{finding}` |");
+        let _infallible = writeln!(table, "{mistake}\t{harness}\t{name}\t{seeds}\t{ms}\t{finding}");
     }
     table
 }
@@ -140,10 +137,7 @@ mod tests {
     #[test]
     fn lines_of_a_search_become_rows() {
         assert_eq!(Row::parse("test variants ... ok").unwrap(), None);
-        assert!(
-            table(&[row("Wrong", 7)])
-                .contains("| 7 | raft | Wrong | 3 | 20 | `seed 3: a\\|b 'c'` |")
-        );
+        assert!(table(&[row("Wrong", 7)]).ends_with("\n7\traft\tWrong\t3\t20\tseed 3: a|b `c`\n"));
         for wrong in [
             "variant\traft\tWrong\t7\tcaught\t3\t20",
             "variant\traft\tWrong\tx\tcaught\t3\t20\t-",

@@ -2,7 +2,7 @@
 //!
 //! The night is a list of *jobs* with fixed sizes, which together must fit into 150 minutes on two cores. Each job notes that it
 //! has passed for the present version of the code, and is skipped from then on. So a run continues where an earlier one
-//! stopped. The table in docs/internals/verification.md keeps the latest result of each job.
+//! stopped. The file xtask/results/night.tsv keeps the latest result of each job.
 //!
 //! Tests with real processes often wait, and five long builds are needed besides. So these builds start at once, with the lowest
 //! priority, and the jobs that need them run last.
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 
 use self::results::Results;
-use crate::passed::{Checkout, Memory};
+use crate::passed::{Checkout, Memory, RESULTS};
 use crate::release::{AMD64, Bundle, STORE};
 use crate::run::{Task, builder, cargo, cores, program, root};
 use crate::runner::{self, Environment, Finished, Runner};
@@ -29,7 +29,7 @@ Usage: cargo xtask night [--only TEXT,...] [--minutes N]
 
 Runs what `cargo xtask ci` leaves out or skips: all broken variants, all searches, all end-to-end tests,
 the packages, fuzzing, faults on real processes, and new seeds for the simulators. It writes the result of each
-job into docs/internals/verification.md. Commit first: results are recorded by commit.
+job into xtask/results/night.tsv. Commit first: results are recorded by commit.
 
 A job that has passed is not repeated until the code changes, so several short runs do as well as a long one.
 
@@ -68,7 +68,7 @@ struct Series {
 
 const NIGHT: Series = Series {
     help: HELP,
-    results: Results { page: "docs/internals/verification.md", task: "night" },
+    results: Results { file: "xtask/results/night.tsv", task: "night" },
     job_names,
     run_jobs: |night| night.run_jobs(),
 };
@@ -266,6 +266,8 @@ fn run_series(series: &Series, args: &[String]) -> Result<()> {
         changes.join("\n")
     );
     ensure!(variables.is_empty(), "unset {}: the jobs have fixed settings", variables.join(", "));
+    // Otherwise a damaged file would be noticed only when the first job has ended.
+    series.results.read()?;
     let begun = Instant::now();
     let suite = Suite::full()?;
     let jobs = (series.job_names)(&suite);
@@ -435,10 +437,7 @@ impl<'a> Night<'a> {
         ensure!(self.failed.is_empty(), "these jobs have failed: {}", self.failed.join(", "));
         let open = self.open_jobs();
         ensure!(open == 0, "the time is over, and {open} jobs have not run: repeat the command");
-        println!(
-            "All selected jobs have passed. Commit {}, which has the results.",
-            self.results.page
-        );
+        println!("All selected jobs have passed. Commit the results in {RESULTS}");
         Ok(())
     }
 

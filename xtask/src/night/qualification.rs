@@ -1,6 +1,7 @@
 //! `cargo xtask qualify`: the long checks that a release must pass in addition to the night.
 //!
-//! The jobs with real processes use the binaries that `cargo xtask release` ships. The table in docs/trust.md keeps their results.
+//! The jobs with real processes use the binaries that `cargo xtask release` ships. The file
+//! xtask/results/qualification.tsv keeps their results, and docs/trust.md describes them for users.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +21,8 @@ Usage: cargo xtask qualify [--only TEXT,...] [--minutes N]
 
 Runs the checks that a release must pass in addition to `cargo xtask night`: all end-to-end tests with the shipped
 binaries, 10,000 seeds, 100 generated lives, six hours of faults on real processes, fuzzing, and a cluster with
-arm64. It writes the result of each job into docs/trust.md. Commit first: results are recorded by commit.
+arm64. It writes the result of each job into xtask/results/qualification.tsv. Commit first: results are
+recorded by commit.
 
 All jobs take about a day on two cores. A job that has passed is not repeated until the code changes. Runs with
 different jobs can share one clone, if they start a minute apart. Give the seeds a low priority with `nice` then.
@@ -33,7 +35,7 @@ It needs root and other software: run `.ci/install night` first.
 
 pub(super) const SERIES: Series = Series {
     help: HELP,
-    results: Results { page: "docs/trust.md", task: "qualify" },
+    results: Results { file: "xtask/results/qualification.tsv", task: "qualify" },
     job_names: |suite| {
         let commands = JOBS.iter().map(|(name, _)| (*name).to_owned());
         commands.chain(test_jobs(suite).into_keys()).collect()
@@ -91,7 +93,7 @@ const JOBS: [Job; 18] = [
     ("everything at once: run 4", |night| everything(night, 60, 4)),
 ];
 
-/// The end-to-end tests, by feature. The measurements have their own pages.
+/// The end-to-end tests, by feature. The measurements are left out.
 ///
 /// The tests that need the machine alone run last. They form a job of their own, or an interrupted run would record hardly any feature.
 fn test_jobs(suite: &Suite) -> BTreeMap<String, Vec<&Test>> {

@@ -1,14 +1,18 @@
-//! The table with the latest result of each job of the night or of the qualification, and the ages of these results.
+//! The file with the latest result of each job of the night or of the qualification, and the ages of these results.
+//!
+//! The file is a table with tabs between its cells. It begins with [`HEAD`], and has one line for each job. A job without a line has
+//! no recorded run.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use anyhow::Result;
+use anyhow::{Context, Result, bail, ensure};
 
-use crate::page;
-use crate::run::program;
+use crate::run::{program, read, root, write};
 
-const FAILED: &str = "**failed**";
+const HEAD: &str = "job\tresult\tcommit\tseconds\tcovered";
+const PASSED: &str = "passed";
+const FAILED: &str = "failed";
 
 /// The latest run of a job.
 #[derive(Debug, PartialEq, Eq)]
@@ -21,19 +25,24 @@ pub(super) struct Row {
 }
 
 /// The rows by job.
-type Table = BTreeMap<String, Row>;
+pub(super) type Table = BTreeMap<String, Row>;
 
 /// The place of a table.
 #[derive(Clone, Copy)]
 pub(super) struct Results {
-    pub(super) page: &'static str,
-    /// The name of the task, and of its part of the page.
+    /// The path in the repository.
+    pub(super) file: &'static str,
+    /// The name of the task that writes it.
     pub(super) task: &'static str,
 }
 
 impl Results {
-    fn read(self) -> Result<Table> {
-        Ok(parse(&page::part(self.page, self.task)?))
+    /// # Errors
+    /// If the file is missing, or if one of its lines is no result, as after a merge with conflicts.
+    pub(super) fn read(self) -> Result<Table> {
+        parse(&read(self.file)?).with_context(|| {
+            format!("{} is damaged: correct it, or restore it with git", self.file)
+        })
     }
 
     /// Replaces the row of a job, and removes the rows of jobs that no longer exist.
@@ -41,7 +50,7 @@ impl Results {
         let mut table = self.read()?;
         table.retain(|name, _| exists(name));
         table.insert(job.to_owned(), row);
-        page::replace(self.page, self.task, &render(&table))
+        write(&root().join(self.file), render(&table))
     }
 
     /// Whether the table says that the latest run of a job has passed, and that it has tested this commit.
@@ -83,22 +92,39 @@ fn describe_ages(jobs: &[String], table: &Table, history: &str) -> String {
     text
 }
 
-fn parse(text: &str) -> Table {
-    let row = |line: &str| {
-        let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-        let ["", job, covered, commit, seconds, ""] = cells[..] else { return None };
-        let covered = (covered != FAILED).then(|| covered.to_owned());
-        let row = Row { covered, commit: commit.to_owned(), seconds: seconds.parse().ok()? };
-        Some((job.to_owned(), row))
+fn parse(text: &str) -> Result<Table> {
+    let mut lines = text.lines();
+    ensure!(lines.next() == Some(HEAD), "the first line is not {HEAD:?}");
+    let mut table = Table::new();
+    for line in lines {
+        let (job, row) = parse_row(line).with_context(|| format!("the line {line:?}"))?;
+        ensure!(table.insert(job.to_owned(), row).is_none(), "the job {job:?} has two lines");
+    }
+    Ok(table)
+}
+
+fn parse_row(line: &str) -> Result<(&str, Row)> {
+    let cells: Vec<&str> = line.split('\t').collect();
+    let [job, result, commit, seconds, covered] = cells[..] else {
+        bail!("it has {} cells instead of 5", cells.len());
     };
-    text.lines().filter_map(row).collect()
+    let covered = match result {
+        PASSED => Some(covered.to_owned()),
+        FAILED => None,
+        _ => bail!("its result is neither {PASSED:?} nor {FAILED:?}"),
+    };
+    // Each commit begins with the empty text, so the row would count for all of them.
+    ensure!(!commit.is_empty(), "it names no commit");
+    let seconds = seconds.parse().context("its seconds are no number")?;
+    Ok((job, Row { covered, commit: commit.to_owned(), seconds }))
 }
 
 fn render(table: &Table) -> String {
-    let mut text = String::from("| job | covered | commit | seconds |\n|---|---|---|---|\n");
+    let mut text = format!("{HEAD}\n");
     for (job, Row { covered, commit, seconds }) in table {
-        let covered = covered.as_deref().unwrap_or(FAILED);
-        let _infallible = writeln!(text, "| {job} | {covered} | {commit} | {seconds} |");
+        let result = if covered.is_some() { PASSED } else { FAILED };
+        let covered = covered.as_deref().unwrap_or("-");
+        let _infallible = writeln!(text, "{job}\t{result}\t{commit}\t{seconds}\t{covered}");
     }
     text
 }
@@ -106,19 +132,47 @@ fn render(table: &Table) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::night::{NIGHT, qualification};
+    use crate::passed::RESULTS;
 
     const TABLE: &str = "\
-| job | covered | commit | seconds |
-|---|---|---|---|
-| a | 3 tests | aaaa | 60 |
-| b | **failed** | cccc | 1 |
-| c | 1 test | aaaa | 2 |
-| d | 9 seeds | ffff | 3 |
+job\tresult\tcommit\tseconds\tcovered
+a\tpassed\taaaa\t60\t3 tests
+b\tfailed\tcccc\t1\t-
+c\tpassed\taaaa\t2\t1 test
+d\tpassed\tffff\t3\t9 seeds
 ";
 
     #[test]
     fn a_table_survives_reading_and_writing() {
-        assert_eq!(render(&parse(TABLE)), TABLE);
+        assert_eq!(render(&parse(TABLE).unwrap()), TABLE);
+    }
+
+    #[test]
+    fn a_damaged_line_is_an_error() {
+        assert!(parse("").is_err());
+        for wrong in [
+            "<<<<<<< HEAD",
+            "a\tfailed\tbbbb\t1\t-",
+            "e\tskipped\taaaa\t1\t-",
+            "e\tpassed\t\t1\t1 test",
+            "e\tpassed\taaaa\tlong\t1 test",
+        ] {
+            assert!(parse(&format!("{TABLE}{wrong}\n")).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_committed_files_have_results_and_are_no_code() {
+        for results in [NIGHT.results, qualification::SERIES.results] {
+            assert!(results.file.starts_with(RESULTS), "{}", results.file);
+            let table = results.read().unwrap();
+            assert!(!table.is_empty());
+            for (job, row) in table {
+                assert_eq!(results.has_passed(&job, &row.commit), row.covered.is_some(), "{job}");
+                assert!(!results.has_passed(&job, "another commit"), "{job}");
+            }
+        }
     }
 
     #[test]
@@ -131,6 +185,7 @@ The jobs of `cargo xtask night`:
 - never run: e
 - passed in ffff, which is not in this history: d
 ";
-        assert_eq!(describe_ages(&jobs, &parse(TABLE), "cccc1\nbbbb2\naaaa3\n"), expected);
+        let table = parse(TABLE).unwrap();
+        assert_eq!(describe_ages(&jobs, &table, "cccc1\nbbbb2\naaaa3\n"), expected);
     }
 }
