@@ -12,11 +12,11 @@
 //!
 //! # The committed results
 //!
-//! With `--write`, the task stores the results of all rounds in a file for each [`Part`], and replaces the chart of README.md
-//! and the tables of [`PAGE`]. These follow from the files alone, and a test checks that they do. So a
-//! table that was edited by hand, or is older than the file, is an error.
+//! With `--write`, the task stores the results of all rounds in a file for each [`Part`], in `testing/measure/results`. It replaces
+//! the chart of README.md and the tables of [`PAGE`], which show only the main figures. These follow from the files alone, and a test
+//! checks that they do. So a table that was edited by hand, or is older than the file, is an error.
 //!
-//! If other programs used much CPU time in most rounds, the summary only says that the measurement must be repeated.
+//! If other programs used much CPU time in most rounds, the tables only say that the measurement must be repeated.
 //!
 //! # Caveats
 //!
@@ -35,6 +35,7 @@ pub(crate) mod footprint;
 pub(crate) mod lasting;
 mod machine;
 mod results;
+mod runs;
 pub(crate) mod stalls;
 mod systems;
 mod workloads;
@@ -48,7 +49,8 @@ use xtask::run;
 use crate::given::Given;
 use cluster::Cluster;
 use machine::Usage;
-use results::{LATENCY, LOAD, MEDIAN_LATENCY, MEMORY, Results, SERVER, THROUGHPUT};
+use results::{Column, LATENCY, MEDIAN_LATENCY, MEMORY, Results, SERVER, THROUGHPUT};
+use runs::Runs;
 use systems::{Programs, System};
 use workloads::{BENCHMARK, KEYSPACES, OBJECTS, PARTS, Part, REQUESTS, Workload};
 
@@ -60,14 +62,14 @@ Measures etcd and Quorate in turns, and prints a table with the ratios. With the
 20 minutes on two cores, after `.ci/install compare` and the builds. Stop all other programs that use the CPU or the disk.
 After each round, the build directory has a file with the results so far. If a part fails, the others still run.
 
-  --write            also store the results, and replace the chart and the tables in docs/measurements
+  --write            also store the results, and replace the chart and the tables in docs/performance
   --render           do not measure, but write these tables again from the stored results
 
   --parts A,B        requests, objects, benchmark, keyspaces [default: all]
   --systems A,B      etcd, tuned, Quorate [default: all]
   --ours PATH        the binary to measure [default: $QUORATE_BIN, or quorate, built now with --release]
   --commit HASH      the commit of this binary [default: HEAD, if it is built now]
-  --tuning WORDS     flags and NAME=VALUE for the tuned etcd [default: those in the documentation]
+  --tuning WORDS     flags and NAME=VALUE for the tuned etcd [default: those in docs/performance/etcd.md]
   --theirs PATH      the binary to compare it with [default: etcd in $QUORATE_ETCD_37_DIR, where .ci/install puts it,
                      or in $PATH]
   --load PATH        the quorate binary that generates the load [default: the value of --ours]
@@ -82,12 +84,12 @@ After each round, the build directory has a file with the results so far. If a p
 If the file of --theirs is named quorate, it is started as `quorate start`. All servers receive etcd's flags.
 ";
 
-const PAGE: &str = "docs/measurements/comparison.md";
-const KEYSPACES_PAGE: &str = "docs/measurements/many-keyspaces.md";
+const PAGE: &str = "docs/performance/etcd.md";
+const SIZING_PAGE: &str = "docs/performance/sizing.md";
 /// README.md shows it.
-const CHART: &str = "docs/measurements/comparison.svg";
+const CHART: &str = "docs/performance/comparison.svg";
 /// What `cargo xtask e2e scale::control` has printed, in the format of [`Results::text`].
-const CONTROL_PLANES: &str = "docs/measurements/control-planes.tsv";
+const CONTROL_PLANES: &str = "testing/measure/results/control-planes.tsv";
 
 /// The command line.
 struct Options {
@@ -347,25 +349,40 @@ fn stored(file: &str) -> Result<Results> {
 }
 
 /// The generated sections of the documentation: the page, the name of the section, and its text.
-fn sections() -> Result<[(&'static str, &'static str, String); 6]> {
+fn sections() -> Result<[(&'static str, &'static str, String); 5]> {
+    let speed = [
+        Column::value("Quorate, requests/s", THROUGHPUT),
+        Column::ratio("against etcd", THROUGHPUT, System::Etcd),
+        Column::ratio("against tuned", THROUGHPUT, System::TunedEtcd),
+    ];
+    let cost = [
+        Column::ratio("CPU time", SERVER, System::Etcd),
+        Column::ratio("p99 latency", LATENCY, System::Etcd),
+    ];
+    let objects = [
+        Column::ratio("CPU time against etcd", SERVER, System::Etcd),
+        Column::ratio("against tuned", SERVER, System::TunedEtcd),
+    ];
+    let active = [
+        Column::value("median, ms", MEDIAN_LATENCY),
+        Column::value("p99, ms", LATENCY),
+        Column::value("CPU time, µs", SERVER),
+        Column::value("memory of all nodes, MiB", MEMORY),
+    ];
     let requests = stored(REQUESTS.file)?;
-    let brief = |part: &Part, figures: &[&str]| anyhow::Ok(stored(part.file)?.brief(part, figures));
+    let bursts = requests.overview(&REQUESTS, &[&speed[..], &cost].concat());
+    let keyspaces = stored(KEYSPACES.file)?;
     Ok([
-        (PAGE, "lasting", stored(lasting::FILE)?.lasting()),
-        (PAGE, "summary", requests.summary()),
-        (PAGE, "results", requests.all_figures(&REQUESTS)),
-        (PAGE, "objects", brief(&OBJECTS, &[SERVER])?),
-        (PAGE, "benchmark", brief(&BENCHMARK, &[THROUGHPUT, SERVER, LOAD])?),
-        (
-            KEYSPACES_PAGE,
-            "active",
-            brief(&KEYSPACES, &[THROUGHPUT, MEDIAN_LATENCY, LATENCY, SERVER, MEMORY])?,
-        ),
+        (PAGE, "lasting", stored(lasting::FILE)?.lasting(&Runs::stored()?)),
+        (PAGE, "bursts", bursts + &requests.final_memory()),
+        (PAGE, "benchmark", stored(BENCHMARK.file)?.overview(&BENCHMARK, &speed)),
+        (PAGE, "objects", stored(OBJECTS.file)?.overview(&OBJECTS, &objects)),
+        (SIZING_PAGE, "active", keyspaces.overview(&KEYSPACES, &active) + &keyspaces.origin()),
     ])
 }
 
 fn chart() -> Result<String> {
-    Ok(stored(REQUESTS.file)?.chart(&stored(lasting::FILE)?, &stored(CONTROL_PLANES)?))
+    Ok(stored(REQUESTS.file)?.chart(&Runs::stored()?, &stored(CONTROL_PLANES)?))
 }
 
 fn write_pages() -> Result<()> {
@@ -395,16 +412,12 @@ mod tests {
     }
 
     #[test]
-    fn the_claim_of_the_readme_holds_in_every_round() {
+    fn the_readme_states_the_ratios_of_all_runs() {
         let readme = std::fs::read_to_string(run::root().join("README.md")).unwrap();
-        let claim = readme.split_once("| at least ").unwrap().1.split_once('x').unwrap().0;
-        let results = stored(lasting::FILE).unwrap();
-        for (setup, _, baseline) in lasting::SETUPS {
-            let lowest = results.lowest_lasting(setup, baseline).unwrap();
-            assert!(
-                lowest >= claim.parse().unwrap(),
-                "README.md claims too much: {setup} has {lowest}x"
-            );
+        let runs = Runs::stored().unwrap();
+        for (setup, words) in [("plain", "with one range"), ("split", "in a split keyspace")] {
+            let claim = format!("{} {words}", runs.text(setup).unwrap());
+            assert!(readme.contains(&claim), "README.md must say {claim:?}");
         }
     }
 

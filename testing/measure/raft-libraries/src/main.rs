@@ -1,5 +1,5 @@
 //! Compares the CPU time that three Raft libraries need for a committed proposal.
-//! `docs/measurements/raft-libraries.md` has the method and the results.
+//! `README.md` has the method and the results.
 //!
 //! `cargo run --release -- [all | quorate | raft-rs | openraft] [proposals in flight] [rounds]`
 

@@ -3,7 +3,7 @@
 /// Sizes in pixels.
 const WIDTH: f64 = 760.0;
 const BARS_LEFT: f64 = 290.0;
-const BAR_MAX: f64 = 380.0;
+const BAR_MAX: f64 = 340.0;
 const ROW: f64 = 40.0;
 
 /// The colours of the two bars.
@@ -64,6 +64,6 @@ mod tests {
     fn bars_are_proportional_to_their_values() {
         let row = Row { name: "put", bars: [(1.0, "1x".into()), (4.0, "4x".into())] };
         let chart = draw(["a", "b"], &[Panel { title: "title", rows: vec![row] }]);
-        assert!(chart.contains(r#"width="95.0""#) && chart.contains(r#"width="380.0""#), "{chart}");
+        assert!(chart.contains(r#"width="85.0""#) && chart.contains(r#"width="340.0""#), "{chart}");
     }
 }

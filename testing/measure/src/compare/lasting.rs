@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::cluster::{Cluster, Shape};
 use super::footprint::disk_bytes;
 use super::results::{LATENCY, LOAD, SERVER, THROUGHPUT};
+use super::runs::Runs;
 use super::systems::{Programs, System};
 use super::{Options, machine, turn, write_pages};
 use crate::given::Given;
@@ -23,7 +24,8 @@ Three members share one core. 64 clients update 64,000 objects of 3 kB by compar
 their previous values, and every 15 s a compaction removes what is older than 15 s. A run fails if a request fails, if the watch
 misses anything, or if Quorate's lags, memory or disk space keep growing in a run of five minutes or more.
 
-  --write            also store the results, and replace the chart and the tables in docs/measurements
+  --write            also store the results, and replace the chart and the tables in docs/performance. The published
+                     ratios cover all stored runs of one commit, so set QUORATE_BIN and repeat it with the same binary
   --setups A,B       each is plain, or several of these with a + between them [default: plain,backup,split,secure]
                        backup     a continuous backup to a directory
                        split      three data ranges
@@ -36,7 +38,7 @@ misses anything, or if Quorate's lags, memory or disk space keep growing in a ru
 The other options are the same as for `cargo xtask compare`. etcd runs only the setups plain and secure.
 ";
 
-pub(super) const FILE: &str = "docs/measurements/comparison-lasting.tsv";
+pub(super) const FILE: &str = "testing/measure/results/comparison-lasting.tsv";
 
 /// The published setups: the name, the title, and the setup in which etcd does the same for its clients.
 pub(super) const SETUPS: [(&str, &str, &str); 4] = [
@@ -119,8 +121,14 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
             }
         }
     }
-    print!("{}", results.lasting());
+    print!("{}", results.lasting(&Runs::of(&results)));
     if write {
+        // A disturbed run would distort the ratios for as long as this commit is the published one.
+        ensure!(
+            !results.is_disturbed(),
+            "nothing is stored: stop the other programs, and repeat it"
+        );
+        Runs::stored()?.updated(&results).store()?;
         std::fs::write(xtask::run::root().join(FILE), results.text()).context(FILE)?;
         write_pages()?;
     }

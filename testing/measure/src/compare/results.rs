@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::chart::{self, Panel, Row};
 use super::lasting::{FIGURES, SETUPS};
+use super::runs::Runs;
 use super::systems::System::{self, Etcd, Quorate, TunedEtcd};
 use super::workloads::{Generator, Pace, Part, REQUESTS, Workload};
 
@@ -38,6 +39,25 @@ pub(super) const OTHERS_PERCENT_MAX: f64 = 30.0;
 
 /// Ratios that differ from 1 by less than this are equal.
 const EQUAL: f64 = 0.05;
+
+/// A column of a published table.
+#[derive(Clone, Copy)]
+pub(super) struct Column {
+    title: &'static str,
+    figure: &'static str,
+    /// The system by whose value Quorate's is divided, or `None` to show Quorate's value itself.
+    baseline: Option<System>,
+}
+
+impl Column {
+    pub(super) fn value(title: &'static str, figure: &'static str) -> Self {
+        Self { title, figure, baseline: None }
+    }
+
+    pub(super) fn ratio(title: &'static str, figure: &'static str, baseline: System) -> Self {
+        Self { title, figure, baseline: Some(baseline) }
+    }
+}
 
 /// The results of a run.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -128,7 +148,7 @@ impl Results {
     }
 
     /// Whether other programs used much CPU time during the measurement.
-    fn is_disturbed(&self) -> bool {
+    pub(super) fn is_disturbed(&self) -> bool {
         let mut others =
             System::ALL.into_iter().filter_map(|system| self.median(ALL, OTHERS, system));
         others.any(|percent| percent > OTHERS_PERCENT_MAX)
@@ -138,107 +158,112 @@ impl Results {
         self.values.keys().any(|[.., name]| name == system.name())
     }
 
-    fn version(&self, system: System) -> &str {
-        let found = self.about.iter().find(|(name, _)| name == system.name());
-        found.map_or("", |(_, version)| version)
+    /// A line of the description.
+    fn described(&self, name: &str) -> &str {
+        let found = self.about.iter().find(|(other, _)| other == name);
+        found.map_or("unknown", |(_, text)| text)
     }
 
     /// The commit of Quorate that was measured.
     pub(super) fn commit(&self) -> &str {
-        self.version(Quorate).split_once('+').map_or("unknown", |(_, commit)| commit)
+        self.described(Quorate.name()).split_once('+').map_or("unknown", |(_, commit)| commit)
     }
 
-    /// The summary in the page of the comparison.
-    pub(super) fn summary(&self) -> String {
+    pub(super) fn machine(&self) -> &str {
+        self.described("machine")
+    }
+
+    /// A paragraph that names the commit and the machine.
+    pub(super) fn origin(&self) -> String {
+        format!("\nThis is commit {}, on {}.\n", self.commit(), self.machine())
+    }
+
+    /// A published table, with a row for each workload of a part.
+    pub(super) fn overview(&self, part: &Part, columns: &[Column]) -> String {
         if self.is_disturbed() {
             return DISTURBED.to_owned();
         }
+        let titles: Vec<_> = columns.iter().map(|column| column.title).collect();
         let mut out = format!(
-            "Quorate {} relative to etcd {}: 2x means twice as much. So for the throughput, more than 1x is better, \
-             and for\neverything else, less than 1x. The parentheses contain the lowest and the highest ratio of \
-             all rounds.\n\n\
-             | workload | throughput | CPU time of the servers | p99 latency |\n|---|---|---|---|\n",
-            self.version(Quorate),
-            self.version(Etcd)
+            "| workload | {} |\n|{}\n",
+            titles.join(" | "),
+            "---|".repeat(1 + titles.len())
         );
-        for Workload { name, title, pace, .. } in REQUESTS.workloads {
-            let Some(server) = self.ratio(MAIN, name, SERVER) else { continue };
-            let cell = |figure: &str, is_shown: bool| {
-                let ratio = is_shown.then(|| self.ratio(MAIN, name, figure)).flatten();
-                ratio.unwrap_or_else(|| "-".to_owned())
-            };
-            let throughput = cell(THROUGHPUT, *pace != Pace::Fixed);
-            let latency = cell(LATENCY, *pace != Pace::Maximum);
-            let _infallible = writeln!(out, "| {title} | {throughput} | {server} | {latency} |");
-        }
-        if let Some(ratio) = self.ratio(MAIN, ALL, MEMORY) {
-            let _infallible =
-                writeln!(out, "\nMemory of the servers after these workloads: {ratio}.");
-        }
-        if self.has(TunedEtcd) {
-            out.push_str("\nWith [etcd's best settings](#systems):\n\n");
-            let shared = REQUESTS.workloads.iter().filter(|one| !one.omitted.contains(&TunedEtcd));
-            out.push_str(&self.table(shared.map(|one| (one.name, one.title)), &[THROUGHPUT]));
+        for workload in part.workloads {
+            let cell = |column| self.cell(workload, column).unwrap_or_else(|| "-".to_owned());
+            let cells: Vec<_> = columns.iter().map(cell).collect();
+            let _infallible = writeln!(out, "| {} | {} |", workload.title, cells.join(" | "));
         }
         out
     }
 
-    /// The table of the lasting load, with a row for each run.
-    pub(super) fn lasting(&self) -> String {
+    /// `None` if the figure was not measured, or if it follows from the pace of the workload.
+    fn cell(&self, workload: &Workload, column: &Column) -> Option<String> {
+        match (workload.pace, column.figure, column.baseline) {
+            (Pace::Fixed, THROUGHPUT, _) | (Pace::Maximum, LATENCY, _) => None,
+            (_, figure, Some(baseline)) => self.ratio([baseline, Quorate], workload.name, figure),
+            (_, figure, None) => self.median(workload.name, figure, Quorate).map(number),
+        }
+    }
+
+    /// A paragraph with the memory after all workloads, or nothing if there is no reliable figure.
+    pub(super) fn final_memory(&self) -> String {
+        match self.ratio(MAIN, ALL, MEMORY) {
+            Some(ratio) if !self.is_disturbed() => {
+                format!("\nMemory after these workloads, against etcd: {ratio}.\n")
+            }
+            _ => String::new(),
+        }
+    }
+
+    /// The table of the lasting load. Its ratios are those of `runs`, and all other figures are those of this run.
+    pub(super) fn lasting(&self, runs: &Runs) -> String {
         if self.is_disturbed() {
             return DISTURBED.to_owned();
         }
         let mut out = format!(
-            "| | updates/s | relative to etcd, and to the tuned one | {} |\n|{}\n",
+            "| | against the faster etcd | updates/s | {} |\n|{}\n",
             FIGURES.join(" | "),
             "---|".repeat(3 + FIGURES.len())
         );
-        for (name, title, baseline) in SETUPS {
+        for (name, title, _) in SETUPS {
+            let ratio = runs.text(name).unwrap_or_else(|| "-".to_owned());
             for system in System::ALL {
                 let Some(speed) = self.median(name, THROUGHPUT, system) else { continue };
-                let ratios: Vec<_> =
-                    self.lasting_ratios(name, baseline).map(Spread::text).collect();
                 let head = match system {
-                    Quorate => format!("**Quorate,** {title} | {speed:.0} | {}", ratios.join(", ")),
-                    _ if name == "plain" => format!("{} | {speed:.0} | -", system.name()),
-                    _ => format!("{}, {title} | {speed:.0} | -", system.name()),
+                    Quorate => format!("**Quorate,** {title} | {ratio}"),
+                    _ if name == "plain" => format!("{} | -", system.name()),
+                    _ => format!("{}, {title} | -", system.name()),
                 };
                 let cells = FIGURES
                     .map(|figure| self.median(name, figure, system).map_or("-".to_owned(), number));
-                let _infallible = writeln!(out, "| {head} | {} |", cells.join(" | "));
+                let _infallible = writeln!(out, "| {head} | {speed:.0} | {} |", cells.join(" | "));
             }
         }
         format!("{out}\n{}", self.description())
     }
 
-    /// Quorate's throughput in a setup, relative to that of the default and the tuned etcd.
-    fn lasting_ratios(&self, setup: &str, baseline: &str) -> impl Iterator<Item = Spread> {
-        let both = |system| {
-            Some([
-                self.rounds(baseline, THROUGHPUT, system)?,
-                self.rounds(setup, THROUGHPUT, Quorate)?,
-            ])
+    /// For each round, Quorate's throughput in a setup divided by that of the faster etcd in the setup `baseline`.
+    pub(super) fn lasting_ratios(&self, setup: &str, baseline: &str) -> Vec<f64> {
+        let theirs = [Etcd, TunedEtcd].map(|system| self.rounds(baseline, THROUGHPUT, system));
+        let ratio = |(round, ours): (usize, &f64)| {
+            let speeds = theirs.iter().flatten().filter_map(|rounds| rounds.get(round));
+            Some(ours / speeds.copied().reduce(f64::max)?)
         };
-        [Etcd, TunedEtcd].map(both).into_iter().flatten().map(Spread::of_ratios)
+        let ours = self.rounds(setup, THROUGHPUT, Quorate).unwrap_or_default();
+        ours.iter().enumerate().filter_map(ratio).collect()
     }
 
-    /// The lowest ratio of all rounds, against the default and the tuned etcd.
-    pub(super) fn lowest_lasting(&self, setup: &str, baseline: &str) -> Option<f64> {
-        self.lasting_ratios(setup, baseline).map(|ratio| ratio.low).reduce(f64::min)
-    }
-
-    /// The same for a burst.
+    /// The lowest ratio of a burst in all rounds, against the default and the tuned etcd.
     fn lowest_throughput(&self, workload: &str) -> Option<f64> {
         let pairs = PAIRS.iter().filter_map(|&pair| self.both(pair, workload, THROUGHPUT));
         pairs.map(|both| Spread::of_ratios(both).low).reduce(f64::min)
     }
 
     /// The chart of README.md. Its bursts leave out TLS and JSON, for which etcd's defaults are especially slow.
-    pub(super) fn chart(&self, lasting: &Self, control_planes: &Self) -> String {
-        let updates = |(setup, title, baseline)| {
-            let ratio = lasting.lowest_lasting(setup, baseline)?;
-            let bars = [(1.0, "1x".to_owned()), (ratio, format!("{}x", number(ratio)))];
-            (!lasting.is_disturbed()).then_some(Row { name: title, bars })
+    pub(super) fn chart(&self, lasting: &Runs, control_planes: &Self) -> String {
+        let updates = |(setup, title, _)| {
+            Some(Row { name: title, bars: [(1.0, "1x".to_owned()), lasting.bar(setup)?] })
         };
         let throughput = |workload: &Workload| {
             let ratio = self.lowest_throughput(workload.name)?;
@@ -256,7 +281,7 @@ impl Results {
             ["etcd", "Quorate"],
             &[
                 Panel {
-                    title: "Sustained updates of a control plane (more is better)",
+                    title: "Sustained updates of a control plane, in all runs (more is better)",
                     rows: SETUPS.into_iter().filter_map(updates).collect(),
                 },
                 Panel {
@@ -297,43 +322,22 @@ impl Results {
         self.about.iter().flat_map(|(name, text)| ["- ", name, ": ", text, "\n"]).collect()
     }
 
-    /// A description of the run, and all figures.
+    /// A description of the run, and a table with the medians of all figures and systems, and their ratios.
     pub(super) fn all_figures(&self, part: &Part) -> String {
         let figures = [THROUGHPUT, MEDIAN_LATENCY, LATENCY, SERVER, TLS_COST, LOAD, MEMORY, OTHERS];
-        let names = part.workloads.iter().map(|workload| workload.name).chain([ALL]);
-        format!("{}\n{}", self.description(), self.table(names.map(|name| (name, name)), &figures))
-    }
-
-    /// The commit, and a table with some of the figures.
-    pub(super) fn brief(&self, part: &Part, figures: &[&str]) -> String {
-        if self.values.is_empty() {
-            return "This part has not been measured yet.\n".to_owned();
-        }
-        if self.is_disturbed() {
-            return DISTURBED.to_owned();
-        }
-        let workloads = part.workloads.iter().map(|workload| (workload.name, workload.title));
-        format!("Commit {}:\n\n{}", self.commit(), self.table(workloads, figures))
-    }
-
-    /// The medians of all measured systems, and their ratios. Each workload has its name and the title of its rows.
-    fn table<'a>(
-        &self,
-        workloads: impl Iterator<Item = (&'a str, &'a str)>,
-        figures: &[&str],
-    ) -> String {
         let systems: Vec<_> = System::ALL.into_iter().filter(|system| self.has(*system)).collect();
         let pairs: Vec<_> =
             PAIRS.into_iter().filter(|pair| self.has(pair[0]) && self.has(pair[1])).collect();
         let mut head: Vec<_> = systems.iter().map(|system| system.name().to_owned()).collect();
         head.extend(pairs.iter().map(|pair| format!("{} / {}", pair[1].name(), pair[0].name())));
         let mut out = format!(
-            "| workload | figure | {} |\n|{}\n",
+            "{}\n| workload | figure | {} |\n|{}\n",
+            self.description(),
             head.join(" | "),
             "---|".repeat(2 + head.len())
         );
-        for (name, title) in workloads {
-            for &figure in figures {
+        for name in part.workloads.iter().map(|workload| workload.name).chain([ALL]) {
+            for figure in figures {
                 let mut cells: Vec<_> = systems
                     .iter()
                     .map(|system| self.median(name, figure, *system).map(number))
@@ -347,7 +351,7 @@ impl Results {
                 cells.resize(head.len(), None);
                 let cells: Vec<_> =
                     cells.iter().map(|cell| cell.as_deref().unwrap_or("-")).collect();
-                let _infallible = writeln!(out, "| {title} | {figure} | {} |", cells.join(" | "));
+                let _infallible = writeln!(out, "| {name} | {figure} | {} |", cells.join(" | "));
             }
         }
         out
@@ -356,14 +360,14 @@ impl Results {
 
 /// The median, the lowest and the highest value of all rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Spread {
-    median: f64,
-    low: f64,
-    high: f64,
+pub(super) struct Spread {
+    pub(super) median: f64,
+    pub(super) low: f64,
+    pub(super) high: f64,
 }
 
 impl Spread {
-    fn of(values: &[f64]) -> Self {
+    pub(super) fn of(values: &[f64]) -> Self {
         let mut values = values.to_vec();
         values.sort_by(f64::total_cmp);
         let (lower, upper) = (values[(values.len() - 1) / 2], values[values.len() / 2]);
@@ -434,28 +438,29 @@ mod tests {
     }
 
     #[test]
-    fn the_summary_shows_what_limited_or_disturbed_the_measurement() {
+    fn an_overview_shows_what_limited_or_disturbed_the_measurement() {
         let mut results = results("get-linearizable", THROUGHPUT, &[50.0]);
         results.add("get-linearizable", SERVER, Etcd, 4.0);
         results.add("get-linearizable", SERVER, Quorate, 1.0);
         results.add("get-linearizable", LOAD, Etcd, 60.0);
         results.add("get-linearizable", LOAD, Quorate, 95.0);
-        let summary = results.summary();
-        let row = "256 clients | at least 5.0x | 0.25x | - |";
-        assert!(summary.contains(row), "{summary}");
-        assert!(summary.starts_with("Quorate 0.1.0+1234567 relative"), "{summary}");
+        results.add("get-linearizable", LATENCY, Etcd, 9.0);
+        results.add("get-linearizable", LATENCY, Quorate, 3.0);
+        let columns = [THROUGHPUT, SERVER, LATENCY].map(|figure| Column::ratio("", figure, Etcd));
+        let table = results.overview(&REQUESTS, &columns);
+        assert!(table.contains("256 clients | at least 5.0x | 0.25x | - |"), "{table}");
         for system in MAIN {
             results.add(ALL, OTHERS, system, 190.0);
         }
-        assert!(results.summary().contains("must be repeated"));
+        assert!(results.overview(&REQUESTS, &columns).contains("must be repeated"));
     }
 
     #[test]
     fn a_system_with_fewer_rounds_is_compared_within_these_rounds() {
         let mut results = results("put-64", THROUGHPUT, &[40.0, 60.0, 80.0]);
         results.add("put-64", THROUGHPUT, TunedEtcd, 20.0);
-        let table = results.brief(&REQUESTS, &[THROUGHPUT]);
-        assert!(table.starts_with("Commit 1234567:"), "{table}");
+        let table = results.all_figures(&REQUESTS);
+        assert!(table.starts_with("- Quorate: 0.1.0+1234567\n"), "{table}");
         assert!(
             table.contains("| etcd | tuned | Quorate | Quorate / etcd | Quorate / tuned |\n"),
             "{table}"

@@ -10,7 +10,14 @@ use xtask::run::installed;
 use super::Options;
 use crate::process;
 
-/// The flags and variables of [`System::TunedEtcd`]. docs/measurements/comparison.md explains them.
+/// The flags and variables of [`System::TunedEtcd`]. It also has `--listen-client-http-urls`, which avoids Go's HTTP server.
+///
+/// | setting | what it reduces |
+/// |---|---|
+/// | `--listen-client-http-urls` | the HTTP server, which takes half of the CPU time of a get with TLS |
+/// | `GOGC=400` | the marking of garbage: 11 % of a put, and 7 % of a get. With 800, page faults cost most of a get's gain in short runs |
+/// | `--backend-batch-interval=1s` | commits of the database: 3 % of a small put. The log is still synced before each response |
+/// | `--snapshot-count=100000` | snapshots: 2 % of a put |
 pub(super) const TUNING: &str = "GOGC=400 --backend-batch-interval=1s --snapshot-count=100000";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -46,7 +46,7 @@ pub(super) enum Generator {
 
 pub(super) struct Workload {
     pub(super) name: &'static str,
-    /// The name in the chart and in the summary.
+    /// The name in the chart and in the published tables.
     pub(super) title: &'static str,
     pub(super) pace: Pace,
     /// The arguments of the generator.
@@ -83,10 +83,16 @@ pub(super) const LARGE: &str = "--value-size 1024 --prefix large/ --key-space 10
 
 const ON_SMALL: Generator = Generator::Bench(SMALL);
 
+/// Short bursts in one range. Keys have 32 bytes, and each request selects an existing one at random with equal probability.
+///
+/// - `update-64` writes like the API server of Kubernetes: a transaction writes a key if its revision is the one in the client's cache.
+///   Otherwise it returns the current object, and the client tries again. The figures count successful updates, with all their attempts.
+/// - In `get-json`, each client has its own connection of HTTP/1.1.
+/// - In `watch-1000`, a request is one event for one watcher, and its latency counts from the start of the write.
 #[rustfmt::skip]
 pub(super) const REQUESTS: Part = Part {
     name: "requests",
-    file: "docs/measurements/comparison.tsv",
+    file: "testing/measure/results/comparison.tsv",
     shape: Shape { members: 3, is_pinned: true, flags: &[] },
     rounds: &[(TunedEtcd, 3), (Etcd, 5), (Quorate, 5)],
     data: &[SMALL, LARGE],
@@ -121,9 +127,14 @@ pub(super) const REQUESTS: Part = Part {
     ],
 };
 
+/// One member with objects of 2 to 4 KB. 64 clients on one connection create them, in another order than that of their keys, and then
+/// update and get half as many. One client lists all objects in four ways, and twice watches the last fifth as many revisions.
+///
+/// A request is one object. Quorate compacts its files more thoroughly after 15 s with few writes, and that work counts for a later
+/// workload, or for none.
 pub(super) const OBJECTS: Part = Part {
     name: "objects",
-    file: "docs/measurements/comparison-objects.tsv",
+    file: "testing/measure/results/comparison-objects.tsv",
     shape: Shape { members: 1, is_pinned: true, flags: &["--quota-backend-bytes=100000000000"] },
     rounds: &[(TunedEtcd, 1), (Etcd, 3), (Quorate, 3)],
     data: &[],
@@ -141,10 +152,11 @@ pub(super) const OBJECTS: Part = Part {
     ],
 };
 
+/// etcd's own load generator. It needs much more CPU time than `quorate bench`, so one core for it may not saturate Quorate.
 #[rustfmt::skip]
 pub(super) const BENCHMARK: Part = Part {
     name: "benchmark",
-    file: "docs/measurements/comparison-benchmark.tsv",
+    file: "testing/measure/results/comparison-benchmark.tsv",
     rounds: &[(TunedEtcd, 1), (Etcd, 1), (Quorate, 1)],
     data: &[SMALL],
     workloads: &[
@@ -158,10 +170,11 @@ pub(super) const BENCHMARK: Part = Part {
     ..REQUESTS
 };
 
+/// A request is one cycle of a keyspace's client: a put, its event and a get. Its latency counts from the time at which it was due.
 #[rustfmt::skip]
 pub(super) const KEYSPACES: Part = Part {
     name: "keyspaces",
-    file: "docs/measurements/active-keyspaces.tsv",
+    file: "testing/measure/results/active-keyspaces.tsv",
     shape: Shape { members: 3, is_pinned: false, flags: &[] },
     rounds: &[(Quorate, 1)],
     data: &[],

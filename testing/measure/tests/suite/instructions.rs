@@ -30,7 +30,10 @@ fn instructions(server: &Server, dumps: &Path) -> Result<f64> {
     Ok(count)
 }
 
-/// Prints the table of docs/measurements/costs.md. With `QUORATE_DUMPS=DIR`, the profiles remain there, for `callgrind_annotate`.
+/// Prints the counts for docs/performance/sizing.md. Callgrind is so slow that timers add some work, and that some lists reach their
+/// limit of time and begin again.
+///
+/// With `QUORATE_DUMPS=DIR`, the profiles remain there, for `callgrind_annotate`.
 #[test]
 #[ignore = "night, alone: needs Valgrind"]
 fn instructions_under_callgrind() {
