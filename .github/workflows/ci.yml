@@ -30,6 +30,9 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - uses: actions/cache@v4
         with:
           path: ~/.cache/quorate
@@ -37,6 +40,8 @@ jobs:
       - run: rustup component add clippy rustfmt
       - run: git config --global --add safe.directory '*'
       - run: .ci/run
+      - if: ${{ !cancelled() }}
+        run: cargo xtask advisories
 
   macos:
     runs-on: macos-latest

@@ -26,6 +26,9 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - uses: actions/cache@v4
         with:
           path: ~/.cache/quorate
@@ -33,11 +36,11 @@ jobs:
       - run: git config --global --add safe.directory '*'
       - run: .ci/install night
       - run: cargo xtask night
-      # The page has the new tables, and can be committed as it is.
+      # The files have the new results, and can be committed as they are.
       - uses: actions/upload-artifact@v4
         if: always()
         with:
           name: night
           path: |
-            docs/internals/verification.md
+            xtask/results
             target/tests

@@ -13,7 +13,7 @@ use crate::run::{Steps, Task, cargo, program, tool};
 use crate::runner::{self, Runner};
 use crate::suite::{self, Suite, Test, Tier};
 use crate::{
-    crates, e2e, features, formats, links, metadata, night, package, readme, site, sources,
+    crates, diary, e2e, features, formats, links, linters, metadata, night, package, readme, site, sources,
 };
 
 /// The options of the simulator, and the number of new seeds for each change.
@@ -22,61 +22,68 @@ const SEEDS: [(&[&str], u64); 2] = [(&[], 100), (&["--split-merge"], 30)];
 /// The files that all code depends on.
 const MANIFESTS: [&str; 3] = ["Cargo.toml", "Cargo.lock", ".cargo"];
 
-/// Modules of end-to-end tests that run only if one of these paths has changed. The other modules depend on the whole
-/// server, so they always run.
-const END_TO_END_INPUTS: [(&str, &[&str]); 3] = [
-    (
-        "e2e::monitoring::console",
-        &[
-            "testing/e2e/tests/suite/monitoring/console.rs",
-            "crates/frontend/server/console",
-            "crates/frontend/server/src/console.rs",
-            "crates/frontend/admin",
-            "crates/frontend/api/src/monitor",
-            "lib/proto",
-            "testing/browser",
-        ],
-    ),
-    (
-        "lab-page-tests::lessons",
-        &[
-            "lab",
-            "lib/multiraft",
-            "lib/raft",
-            "crates/frontend/server/console",
-            "docs/lessons.md",
-            "testing/browser",
-        ],
-    ),
-    (
-        "e2e::limits::hostile",
-        &[
-            "testing/e2e/tests/suite/limits/hostile.rs",
-            "crates/frontend/api/src/admission.rs",
-            "crates/frontend/api/src/budget",
-            "crates/frontend/api/src/pool",
-            "crates/frontend/api/src/service/cost.rs",
-            "crates/core/keyspace/src/admission.rs",
-            "testing/e2e/src/hostile",
-        ],
-    ),
+/// A module of end-to-end tests that runs only after a change of its inputs. The other modules always run.
+struct Inputs {
+    module: &'static str,
+    /// The crates under test. All crates that they use are inputs, too.
+    crates: &'static [&'static str],
+    /// The tests themselves, and other files that they read.
+    paths: &'static [&'static str],
+}
+
+const END_TO_END_INPUTS: [Inputs; 3] = [
+    Inputs {
+        module: "e2e::monitoring::console",
+        crates: &["daemon", "browser"],
+        paths: &["testing/e2e/src", "testing/e2e/tests/suite/monitoring"],
+    },
+    Inputs {
+        module: "lab-page-tests::lessons",
+        crates: &["page-tests", "terminal"],
+        paths: &["crates/frontend/server/console", "docs/lessons.md"],
+    },
+    Inputs {
+        module: "e2e::limits::hostile",
+        crates: &["daemon", "launch"],
+        paths: &["testing/e2e/src", "testing/e2e/tests/suite/limits/hostile.rs"],
+    },
 ];
+
+impl Inputs {
+    fn all_paths(&self, packages: &[metadata::Package]) -> Result<Vec<String>> {
+        let mut paths = metadata::paths_of(packages, self.crates)?;
+        paths.extend(self.paths.iter().map(|&path| path.to_owned()));
+        Ok(paths)
+    }
+}
 
 /// A workspace of its own.
 const LIBFUZZER: &str = "testing/fuzz/libfuzzer/Cargo.toml";
 
-pub(crate) fn run() -> Result<()> {
-    let checkout = Checkout::now()?;
+/// `cargo xtask lint`: the checks that run no test.
+pub(crate) fn lint() -> Result<()> {
     let mut steps = Steps::new();
     steps.run("format", format)?;
-    steps.run("dependencies, formats, sources, links", static_checks)?;
+    steps.run("dependencies, formats, sources, pages", static_checks)?;
+    if e2e::wanted() {
+        steps.run("licenses", licenses)?;
+        steps.run("JavaScript, shell and Go", linters::check)?;
+    }
     steps.run("clippy", || {
         cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"]).run()
     })?;
-    let (suite, mut passed) = quick_tests(&mut steps)?;
+    steps.summary();
+    Ok(())
+}
+
+/// What `cargo xtask ci` does after [`lint`] and [`test`].
+pub(crate) fn after_test() -> Result<()> {
+    let checkout = Checkout::now()?;
+    let mut steps = Steps::new();
+    let suite = steps.run("build", Suite::quick)?;
     steps.run("documentation tests", suite::documentation)?;
     let suite = steps.run("optimized build", || suite.optimize())?;
-    passed += steps.run("slow tests", || {
+    let mut passed = steps.run("slow tests", || {
         // Only the optimized build has the unit tests of the packages with end-to-end tests.
         let is_due = |test: &Test| test.tier == Tier::Ci || test.is_only_optimized();
         let tests = suite.select(|test| is_due(test) && !test.is_end_to_end());
@@ -89,7 +96,6 @@ pub(crate) fn run() -> Result<()> {
     steps.run("new simulator seeds", || new_seeds(&suite))?;
     if e2e::wanted() {
         steps.run("the README's commands", || readme::run(readme::Extent::Quick))?;
-        steps.run("licenses", licenses)?;
         steps.run("links in the documentation", || {
             let doc = ["doc", "--workspace", "--no-deps", "--locked", "--quiet"];
             cargo(&doc).env("RUSTDOCFLAGS", "--deny warnings").run()
@@ -123,19 +129,13 @@ pub(crate) fn test(words: &[String]) -> Result<()> {
         return named_tests(words);
     }
     let mut steps = Steps::new();
-    let (_, passed) = quick_tests(&mut steps)?;
+    let suite = steps.run("build", Suite::quick)?;
+    let tests = suite.select(|test| test.tier == Tier::Test);
+    let passed = steps.run("quick tests", || Runner::default().check(tests))?;
     steps.summary();
     println!("\nMore tests search for seeds or need other software: see `cargo xtask`.");
     println!("{passed} passed, 0 failed");
     Ok(())
-}
-
-/// Returns the build without optimization, and the number of its quick tests, which have passed.
-fn quick_tests(steps: &mut Steps) -> Result<(Suite, usize)> {
-    let suite = steps.run("build", Suite::quick)?;
-    let tests = suite.select(|test| test.tier == Tier::Test);
-    let passed = steps.run("quick tests", || Runner::default().check(tests))?;
-    Ok((suite, passed))
 }
 
 /// Runs the tests that a developer has named, whichever task they belong to.
@@ -199,12 +199,10 @@ fn group_of(test: &Test, packages: &[metadata::Package]) -> Result<Option<(Strin
         let inputs = metadata::paths_of(packages, &[test.directory()])?;
         return Ok(Some((test.package().to_owned(), inputs)));
     }
-    let Some((module, paths)) = END_TO_END_INPUTS.iter().find(|(name, _)| *name == test.module())
-    else {
+    let Some(inputs) = END_TO_END_INPUTS.iter().find(|one| one.module == test.module()) else {
         return Ok(None);
     };
-    let inputs = paths.iter().map(|path| (*path).to_owned()).collect();
-    Ok(Some((module.replace("::", " "), inputs)))
+    Ok(Some((inputs.module.replace("::", " "), inputs.all_paths(packages)?)))
 }
 
 fn memory_of(checkout: &Checkout, name: &str, inputs: &[String]) -> Result<Memory> {
@@ -239,7 +237,13 @@ fn static_checks() -> Result<()> {
     features::check()?;
     formats::check()?;
     sources::check()?;
+    pages()
+}
+
+/// Checks the Markdown pages.
+pub(crate) fn pages() -> Result<()> {
     links::check()?;
+    diary::check()?;
     site::check()
 }
 
@@ -297,10 +301,20 @@ mod tests {
     /// After a file has moved, a change of it would no longer start its tests.
     #[test]
     fn the_inputs_of_end_to_end_tests_exist() {
-        for (_, paths) in END_TO_END_INPUTS {
-            for path in paths {
-                assert!(crate::run::root().join(path).exists(), "{path}");
+        let packages = metadata::workspace().unwrap();
+        for inputs in END_TO_END_INPUTS {
+            for path in inputs.all_paths(&packages).unwrap() {
+                assert!(crate::run::root().join(&path).exists(), "{path}");
             }
+        }
+    }
+
+    #[test]
+    fn the_hostile_tenant_runs_after_a_change_of_any_part_of_a_node() {
+        let hostile = END_TO_END_INPUTS.iter().find(|one| one.module.ends_with("hostile")).unwrap();
+        let paths = hostile.all_paths(&metadata::workspace().unwrap()).unwrap();
+        for part in ["consul", "discovery", "node-core", "keyspace", "api", "bounded"] {
+            assert!(paths.iter().any(|path| path.ends_with(&format!("/{part}"))), "{part}");
         }
     }
 }

@@ -4,16 +4,18 @@
 //! needs only two libraries (anyhow, serde_json). The measurements are in the crate `measure`, which is compiled when one of
 //! them runs. `cargo xtask` lists the tasks.
 
+mod advisories;
 mod ci;
 mod crates;
 mod determinism;
+mod diary;
 pub mod e2e;
 mod features;
 mod formats;
 mod fuzz;
-mod idioms;
 mod lab_wasm;
 mod links;
+mod linters;
 mod macos;
 mod metadata;
 mod night;
@@ -24,7 +26,6 @@ mod readme;
 mod release;
 pub mod run;
 mod runner;
-mod scan;
 mod site;
 mod sources;
 mod suite;
@@ -42,7 +43,8 @@ Usage: cargo xtask TASK
 Checks and tests:
   test                         the quick tests of all crates; needs only Rust
   test WORD...                 all tests whose names contain one of the words, such as raft::paper
-  ci                           what every change must pass: checks, tests, searches, new simulator seeds
+  lint                         the format, the lints, the dependencies and the pages
+  ci [--after-test]            what every change must pass: lint, test, and then slow tests and new simulator seeds (only these)
   night                        everything else; continues where it stopped (--help)
   qualify                      the long checks of a release, with the shipped binaries (--help)
   e2e [WORD...]                tests with real servers, which need a real etcd, a browser or root
@@ -62,6 +64,7 @@ Checks and tests:
                                checks that stored and sent formats only grow; adds to their list (--help)
   crates, sources, links, licenses
                                single checks of `ci`
+  advisories                   known vulnerabilities of the dependencies; needs the network
 
 Builds:
   release [PART...]            all files of a release: binaries, packages, images, the chart and the site (--help)
@@ -117,8 +120,8 @@ pub fn dispatch(args: &[String]) -> Result<()> {
     let (task, rest) = args.split_first().map_or(("help", &[][..]), |(task, rest)| (task, rest));
     match task {
         "test" | "e2e" if rest.iter().any(|word| word.starts_with('-')) => refuse(task, rest),
-        "ci" | "crates" | "sources" | "links" | "package" | "licenses" | "lab-wasm" | "macos"
-        | "site"
+        "lint" | "crates" | "sources" | "links" | "package" | "licenses" | "advisories"
+        | "lab-wasm" | "macos" | "site"
             if !rest.is_empty() =>
         {
             refuse(task, rest)
@@ -126,7 +129,11 @@ pub fn dispatch(args: &[String]) -> Result<()> {
         "variants" if !rest.is_empty() && rest != ["--write"] => refuse(task, rest),
         "differential" | "seeds" if asks_for_help(rest) => refuse(task, rest),
         "test" => ci::test(rest),
-        "ci" => ci::run(),
+        "lint" => ci::lint(),
+        "ci" if rest.is_empty() => ci::lint().and_then(|()| ci::test(&[])).and_then(|()| ci::after_test()),
+        "ci" if rest == ["--after-test"] => ci::after_test(),
+        "ci" => refuse(task, rest),
+        "advisories" => advisories::check(advisories::WithoutDatabase::Fail),
         "sim" => {
             let simulator = suite::optimized_program("quorate-sim")?;
             run::program(&simulator.to_string_lossy(), &[]).args(rest).run_quietly()
@@ -149,7 +156,7 @@ pub fn dispatch(args: &[String]) -> Result<()> {
         "readme" if rest == ["--quick"] => readme::run(readme::Extent::Quick).map(drop),
         "readme" => refuse(task, rest),
         "sources" => sources::check(),
-        "links" => links::check().and_then(|()| site::check()),
+        "links" => ci::pages(),
         "release" => release::task(rest),
         "site" => site::run(),
         "package" => package::run(),

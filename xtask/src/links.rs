@@ -1,27 +1,39 @@
-//! Checks that the relative links of all Markdown pages point to existing files, and that the functions in their tables
-//! exist.
+//! Checks that the relative links of all Markdown pages point to existing files and headings, and that the functions in their tables
+//! exist. So must the pages that messages and alerts name.
 
 use std::ops::Range;
 
 use anyhow::{Result, bail};
 
-use crate::run::{program, root};
+use crate::run::{program, read, root};
+
+/// The paths of all Markdown pages.
+pub(crate) fn pages() -> Result<Vec<String>> {
+    let list = ["ls-files", "--cached", "--others", "--exclude-standard", "*.md"];
+    let listing = program("git", &list).output()?;
+    Ok(listing.lines().filter(|page| root().join(page).exists()).map(str::to_owned).collect())
+}
 
 /// # Errors
 /// If a link is broken; the error lists all broken links.
 pub(crate) fn check() -> Result<()> {
-    let listing =
-        program("git", &["ls-files", "--cached", "--others", "--exclude-standard", "*.md"])
-            .output()?;
-    let (mut links, mut errors) = (0_usize, Vec::new());
-    for page in listing.lines() {
-        let path = root().join(page);
-        let Ok(text) = std::fs::read_to_string(&path) else { continue };
+    let mut links = 0_usize;
+    let mut errors = Vec::new();
+    let named = ["grep", "--only-matching", "-E", r"docs/[a-z/-]+\.md", "--", "crates", "lib", "packaging"];
+    for line in program("git", &named).output()?.lines() {
+        if line.split_once(':').is_some_and(|(_, page)| !root().join(page).exists()) {
+            errors.push(format!("{line} does not exist"));
+        }
+    }
+    for page in pages()? {
+        let path = root().join(&page);
+        let text = read(&path)?;
         for target in targets(&text) {
             links += 1;
-            let file = target.split('#').next().unwrap_or_default();
-            let base = path.parent().map_or_else(root, std::path::Path::to_path_buf);
-            if !file.is_empty() && !base.join(file).exists() {
+            let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
+            let linked = if file.is_empty() { path.clone() } else { path.with_file_name(file) };
+            let has_anchor = !anchor.is_empty() && linked.extension().is_some_and(|one| one == "md");
+            if !linked.exists() || has_anchor && !anchors(&read(&linked)?).contains(&anchor.into()) {
                 errors.push(format!("{page}: {target} does not exist"));
             }
         }
@@ -40,6 +52,23 @@ pub(crate) fn check() -> Result<()> {
     }
     println!("{links} relative links, none broken");
     Ok(())
+}
+
+/// The anchors of a page's headings, as GitHub forms them.
+fn anchors(page: &str) -> Vec<String> {
+    let mut anchors = Vec::new();
+    let mut is_fenced = false;
+    for line in page.lines() {
+        is_fenced ^= line.trim_start().starts_with("```");
+        if is_fenced || !line.starts_with('#') {
+            continue;
+        }
+        let mut plain = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        plain.retain(|c| c.is_alphanumeric() || matches!(c, '-' | '_'));
+        let numbered = (1..).map(|number| format!("{plain}-{number}"));
+        anchors.extend([plain.clone()].into_iter().chain(numbered).find(|one| !anchors.contains(one)));
+    }
+    anchors
 }
 
 /// Returns the relative targets of all links outside code fences.
@@ -87,7 +116,13 @@ fn functions(text: &str) -> Vec<(&str, &str)> {
 
 #[cfg(test)]
 mod tests {
-    use super::{functions, targets};
+    use super::{anchors, functions, targets};
+
+    #[test]
+    fn headings_outside_code_have_anchors() {
+        let page = "# The `get` command\n```\n# On a\n```\n## 1. Why?\n### 1. Why?\n";
+        assert_eq!(anchors(page), ["the-get-command", "1-why", "1-why-1"]);
+    }
 
     #[test]
     fn finds_functions_in_tables() {

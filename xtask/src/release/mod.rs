@@ -13,6 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use self::bundle::Architecture;
 pub(crate) use self::bundle::{AMD64, ARM64, Bundle, LAB, STORE};
 pub(crate) use self::notices::Notices;
+use crate::advisories::{self, WithoutDatabase};
 use crate::passed::Checkout;
 use crate::run::{Steps, program, read, recreate_dir, root, target_dir, tool, write};
 use crate::{package, site};
@@ -154,6 +155,7 @@ fn check(tag: Option<&str>) -> Result<String> {
     crate::run::require_target(ARM64.target)?;
     program(&tool("actionlint", "release")?, &[]).run()?;
     crate::ci::licenses()?;
+    advisories::check(tag.map_or(WithoutDatabase::Warn, |_| WithoutDatabase::Fail))?;
     notes(&read("CHANGELOG.md")?, tag)
 }
 
