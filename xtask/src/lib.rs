@@ -50,7 +50,7 @@ Checks and tests:
   e2e [WORD...]                tests with real servers, which need a real etcd, a browser or root
   sim COMMAND                  the simulator: runs, replays and shrinks seeds (--help)
   seeds [OPTION]...            like `sim run`, for thousands of seeds: compiles longer, and simulates faster
-  variants [--write]           whether our checkers catch known mistakes (--write: docs/internals/verification.md)
+  variants [--write]           whether our checkers catch known mistakes (--write: xtask/results/variants.tsv)
   fuzz [TARGET...] [--seconds N] [--keep]
                                every decoder under libFuzzer (--help)
   blackbox [--seed S] [--minutes M] [--members 3..6] [--keyspace yes] [--ranges N] [--everything yes] | blackbox regions | blackbox judge FILE...
