@@ -13,7 +13,8 @@ use crate::run::{Steps, Task, cargo, program, tool};
 use crate::runner::{self, Runner};
 use crate::suite::{self, Suite, Test, Tier};
 use crate::{
-    crates, diary, e2e, features, formats, links, linters, metadata, night, package, readme, site, sources,
+    crates, diary, e2e, features, formats, links, linters, metadata, night, package, readme, site,
+    sources,
 };
 
 /// The options of the simulator, and the number of new seeds for each change.

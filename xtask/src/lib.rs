@@ -130,7 +130,9 @@ pub fn dispatch(args: &[String]) -> Result<()> {
         "differential" | "seeds" if asks_for_help(rest) => refuse(task, rest),
         "test" => ci::test(rest),
         "lint" => ci::lint(),
-        "ci" if rest.is_empty() => ci::lint().and_then(|()| ci::test(&[])).and_then(|()| ci::after_test()),
+        "ci" if rest.is_empty() => {
+            ci::lint().and_then(|()| ci::test(&[])).and_then(|()| ci::after_test())
+        }
         "ci" if rest == ["--after-test"] => ci::after_test(),
         "ci" => refuse(task, rest),
         "advisories" => advisories::check(advisories::WithoutDatabase::Fail),

@@ -19,7 +19,8 @@ pub(crate) fn pages() -> Result<Vec<String>> {
 pub(crate) fn check() -> Result<()> {
     let mut links = 0_usize;
     let mut errors = Vec::new();
-    let named = ["grep", "--only-matching", "-E", r"docs/[a-z/-]+\.md", "--", "crates", "lib", "packaging"];
+    let named =
+        ["grep", "--only-matching", "-E", r"docs/[a-z/-]+\.md", "--", "crates", "lib", "packaging"];
     for line in program("git", &named).output()?.lines() {
         if line.split_once(':').is_some_and(|(_, page)| !root().join(page).exists()) {
             errors.push(format!("{line} does not exist"));
@@ -32,8 +33,10 @@ pub(crate) fn check() -> Result<()> {
             links += 1;
             let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
             let linked = if file.is_empty() { path.clone() } else { path.with_file_name(file) };
-            let has_anchor = !anchor.is_empty() && linked.extension().is_some_and(|one| one == "md");
-            if !linked.exists() || has_anchor && !anchors(&read(&linked)?).contains(&anchor.into()) {
+            let has_anchor =
+                !anchor.is_empty() && linked.extension().is_some_and(|one| one == "md");
+            if !linked.exists() || has_anchor && !anchors(&read(&linked)?).contains(&anchor.into())
+            {
                 errors.push(format!("{page}: {target} does not exist"));
             }
         }
@@ -66,7 +69,8 @@ fn anchors(page: &str) -> Vec<String> {
         let mut plain = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
         plain.retain(|c| c.is_alphanumeric() || matches!(c, '-' | '_'));
         let numbered = (1..).map(|number| format!("{plain}-{number}"));
-        anchors.extend([plain.clone()].into_iter().chain(numbered).find(|one| !anchors.contains(one)));
+        anchors
+            .extend([plain.clone()].into_iter().chain(numbered).find(|one| !anchors.contains(one)));
     }
     anchors
 }

@@ -31,8 +31,9 @@ impl Linter {
     fn checks(self, path: &str, text: &str) -> bool {
         let extension = path.rsplit_once('.').map_or("", |(_, extension)| extension);
         let is_script = matches!(extension, "js" | "mjs") && !path.contains("/vendor/");
-        let is_source =
-            !(path.contains("/tests/") || path.starts_with("testing/") || path.starts_with("xtask/"));
+        let is_source = !(path.contains("/tests/")
+            || path.starts_with("testing/")
+            || path.starts_with("xtask/"));
         let first_line = text.lines().next().unwrap_or_default();
         match self {
             Self::Eslint => is_script,
@@ -60,18 +61,24 @@ impl Linter {
 
     /// What it finds in these files below `base`. Empty if they pass.
     fn findings(self, base: &Path, files: &[&str]) -> Result<String> {
-        let packages = || installed("eslint.config.mjs").context("ESLint is missing: run `.ci/install`");
+        let packages =
+            || installed("eslint.config.mjs").context("ESLint is missing: run `.ci/install`");
         match self {
             Self::Eslint => {
                 let packages = packages()?;
                 let eslint = packages.join("node_modules/.bin/eslint");
                 let config = format!("--config={}", packages.join("eslint.config.mjs").display());
-                failure(&eslint.to_string_lossy(), &[&[&*config, "--max-warnings=0"], files].concat(), base)
+                failure(
+                    &eslint.to_string_lossy(),
+                    &[&[&*config, "--max-warnings=0"], files].concat(),
+                    base,
+                )
             }
             Self::Types => {
                 let tsc = packages()?.join("node_modules/.bin/tsc");
                 let options = "--allowJs --checkJs --noEmit --strict --target esnext --module preserve --pretty false";
-                let arguments: Vec<&str> = options.split(' ').chain(files.iter().copied()).collect();
+                let arguments: Vec<&str> =
+                    options.split(' ').chain(files.iter().copied()).collect();
                 let found = failure(&tsc.to_string_lossy(), &arguments, base)?;
                 // It also checks the exempt files that these import.
                 let is_imported = |line: &str| {
@@ -95,7 +102,8 @@ impl Linter {
 fn failure(name: &str, arguments: &[&str], directory: &Path) -> Result<String> {
     let mut command = program(name, arguments).into_command();
     command.current_dir(directory).envs(e2e::tools()?);
-    let output = command.output().with_context(|| format!("{name} is missing: run `.ci/install`"))?;
+    let output =
+        command.output().with_context(|| format!("{name} is missing: run `.ci/install`"))?;
     if output.status.success() {
         return Ok(String::new());
     }
@@ -119,7 +127,11 @@ fn vet(directory: &Path) -> Result<String> {
     }
     let client = if uses_etcd { format!("go get {ETCD_CLIENT}") } else { "true".to_owned() };
     let script = format!("go mod init quorate.invalid/lint && {client} && go mod tidy && go vet");
-    failure("env", &["CGO_ENABLED=0", "GOTOOLCHAIN=local", "GOWORK=off", "sh", "-c", &script], &module)
+    failure(
+        "env",
+        &["CGO_ENABLED=0", "GOTOOLCHAIN=local", "GOWORK=off", "sh", "-c", &script],
+        &module,
+    )
 }
 
 pub(crate) fn check() -> Result<()> {
@@ -139,7 +151,10 @@ pub(crate) fn check() -> Result<()> {
         recreate_dir(&samples)?;
         write(&samples.join(name), text)?;
         let found = linter.findings(&samples, &[name])?;
-        ensure!(found.contains(finding), "{linter:?} does not find {finding} in its sample:\n{found}");
+        ensure!(
+            found.contains(finding),
+            "{linter:?} does not find {finding} in its sample:\n{found}"
+        );
 
         let checked = texts.iter().filter(|(file, text)| linter.checks(file, text));
         let files: Vec<&str> = checked.map(|(file, _)| *file).collect();
@@ -158,7 +173,9 @@ mod tests {
 
     #[test]
     fn tests_are_linted_and_sources_also_need_types() {
-        let of = |path, text| Vec::from_iter(Linter::ALL.into_iter().filter(|one| one.checks(path, text)));
+        let of = |path, text| {
+            Vec::from_iter(Linter::ALL.into_iter().filter(|one| one.checks(path, text)))
+        };
         assert_eq!(of("lab/page/page/new.js", ""), [Linter::Eslint, Linter::Types]);
         assert_eq!(of("lab/page-tests/tests/new.js", ""), [Linter::Eslint]);
         assert_eq!(of(".ci/new", "#!/usr/bin/env bash\n"), [Linter::Shell]);
