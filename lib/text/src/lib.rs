@@ -3,12 +3,14 @@
 //! | to | use |
 //! |---|---|
 //! | read a file that a person has saved | [`file::read`], or [`file::secret`] for a password or a token |
+//! | read the lines that a person types or pipes into a command | [`lines::Lines`] |
 //! | put a user's name, path or key into a command that is printed | [`shell::word`] |
 //! | put a user's bytes into a sentence or a table | [`printable`] |
 //!
 //! Keys and values that a command outputs as data are bytes, and use none of these.
 
 pub mod file;
+pub mod lines;
 pub mod shell;
 
 /// Shows bytes on one line of a terminal. Text stays as it is. Control characters, characters that reorder a line, and bytes that are
