@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proto::etcdserverpb as pb;
 use proto::mvccpb::KeyValue;
 
-use crate::ephemeral::AcquireError;
+use crate::ephemeral::{AcquireError, prefix_of};
 use crate::error::Error;
 use crate::kv::{Get, Put, Txn};
 use crate::lock::Lock;
@@ -44,7 +44,7 @@ impl Client {
     /// The errors of [`Client::lock`].
     pub async fn campaign(
         &self,
-        name: &str,
+        name: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
         ttl: i64,
     ) -> Result<Lock, AcquireError> {
@@ -55,15 +55,15 @@ impl Client {
     ///
     /// # Errors
     /// The errors of a read.
-    pub async fn leader(&self, name: &str) -> crate::Result<Option<KeyValue>> {
-        Ok(self.read_leader(name).await?.1)
+    pub async fn leader(&self, name: impl AsRef<[u8]>) -> crate::Result<Option<KeyValue>> {
+        Ok(self.read_leader(prefix_of(name.as_ref())).await?.1)
     }
 
     async fn read_leader(
         &self,
-        name: &str,
+        prefix: Bytes,
     ) -> crate::Result<(pb::ResponseHeader, Option<KeyValue>)> {
-        let first = Get::prefix(format!("{name}/")).oldest_first().limit(1);
+        let first = Get::prefix(prefix).oldest_first().limit(1);
         let found = self.get(first).await?;
         Ok((found.header.unwrap_or_default(), found.kvs.into_iter().next()))
     }
@@ -72,9 +72,10 @@ impl Client {
     ///
     /// # Errors
     /// [`ObserveError`].
-    pub async fn observe(&self, name: &str) -> Result<Observer, ObserveError> {
-        let watcher = self.watch(Watch::prefix(format!("{name}/"))).await?;
-        Ok(Observer { client: self.clone(), name: name.to_owned(), watcher, reported: None })
+    pub async fn observe(&self, name: impl AsRef<[u8]>) -> Result<Observer, ObserveError> {
+        let prefix = prefix_of(name.as_ref());
+        let watcher = self.watch(Watch::prefix(prefix.clone())).await?;
+        Ok(Observer { client: self.clone(), prefix, watcher, reported: None })
     }
 }
 
@@ -82,7 +83,7 @@ impl Client {
 #[derive(Debug)]
 pub struct Observer {
     client: Client,
-    name: String,
+    prefix: Bytes,
     watcher: Watcher,
     reported: Option<KeyValue>,
 }
@@ -95,7 +96,7 @@ impl Observer {
     /// [`ObserveError`].
     pub async fn next(&mut self) -> Result<(pb::ResponseHeader, KeyValue), ObserveError> {
         loop {
-            let (header, leader) = self.client.read_leader(&self.name).await?;
+            let (header, leader) = self.client.read_leader(self.prefix.clone()).await?;
             if let Some(leader) = leader
                 && self.reported.as_ref() != Some(&leader)
             {
@@ -105,7 +106,7 @@ impl Observer {
             match self.watcher.next().await {
                 Ok(_) => {}
                 Err(WatchError::Compacted { .. }) => {
-                    let watch = Watch::prefix(format!("{}/", self.name));
+                    let watch = Watch::prefix(self.prefix.clone());
                     self.watcher = self.client.watch(watch).await?;
                 }
                 Err(error) => return Err(error.into()),

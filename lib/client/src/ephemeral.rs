@@ -62,13 +62,13 @@ impl Client {
     /// [`AcquireError`]. If the key was created nevertheless, it is deleted as after a drop.
     pub async fn ephemeral(
         &self,
-        name: &str,
+        name: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
         ttl: i64,
     ) -> Result<Ephemeral, AcquireError> {
         let lease = OwnedLease::grant(self, ttl).await?;
         let id = lease.renewals.id();
-        let key = lease_key(name, id);
+        let key = lease_key(name.as_ref(), id);
         let create = Txn::new()
             .when([create_revision(key.clone()).equals(0)])
             .then([Put::new(key.clone(), value).lease(id)])
@@ -232,8 +232,14 @@ where
     write().await
 }
 
+/// The prefix of all keys of a lock, an election or a group.
+pub(crate) fn prefix_of(name: &[u8]) -> Bytes {
+    [name, b"/"].concat().into()
+}
+
 /// The client's key: `name/LEASE`, with the lease id in hexadecimal.
-fn lease_key(name: &str, lease: i64) -> Bytes {
+fn lease_key(name: &[u8], lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
-    format!("{name}/{sign}{:x}", lease.unsigned_abs()).into()
+    let id = format!("{sign}{:x}", lease.unsigned_abs());
+    [&prefix_of(name), id.as_bytes()].concat().into()
 }

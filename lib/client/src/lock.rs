@@ -24,7 +24,7 @@ use bytes::Bytes;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
-use crate::ephemeral::{AcquireError, Ephemeral};
+use crate::ephemeral::{AcquireError, Ephemeral, prefix_of};
 use crate::kv::{Get, create_revision};
 use crate::lease::Loss;
 use crate::pool::Client;
@@ -104,7 +104,7 @@ impl Client {
     ///
     /// # Errors
     /// [`AcquireError`]. A client keeps its place during an outage, unless it loses its lease.
-    pub async fn lock(&self, name: &str, ttl: i64) -> Result<Lock, AcquireError> {
+    pub async fn lock(&self, name: impl AsRef<[u8]>, ttl: i64) -> Result<Lock, AcquireError> {
         self.contend(name, Bytes::new(), ttl).await?.acquire().await
     }
 
@@ -114,12 +114,13 @@ impl Client {
     /// [`AcquireError`].
     pub async fn contend(
         &self,
-        name: &str,
+        name: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
         ttl: i64,
     ) -> Result<Contender, AcquireError> {
+        let prefix = prefix_of(name.as_ref());
         let entry = self.ephemeral(name, value, ttl).await?;
-        Ok(Contender { entry, client: self.clone(), prefix: format!("{name}/").into() })
+        Ok(Contender { entry, client: self.clone(), prefix })
     }
 }
 
