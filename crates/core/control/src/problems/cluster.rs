@@ -341,7 +341,7 @@ fn node_down(node: &Node, needs_recovery: bool) -> Problem {
     let name = node.label();
     let what = if node.name.is_empty() { "was added, but has never started" } else { "is down" };
     let command =
-        if needs_recovery { "cluster recover".to_owned() } else { format!("node replace {name}") };
+        if needs_recovery { "cluster recover".to_owned() } else { format!("node replace {}", text::shell::word(&name)) };
     let remedy = format!("start it. If it is lost for ever, run `quorate {command}`");
     Problem::new(ProblemKind::NodeDown, &name, format!("node {name} {what}"), remedy)
 }

@@ -213,8 +213,9 @@ fn full_disk_problem(context: Context<'_>, own: &Node) -> Option<Problem> {
 fn slow_disk_problem(view: &NodeView, own: &Node) -> Option<Problem> {
     view.nodes.own.has_slow_disk.then(|| {
         let name = own.label();
+        let word = text::shell::word(&name);
         let remedy =
-            format!("check the disk and its other users, or run `quorate node replace {name}`");
+            format!("check the disk and its other users, or run `quorate node replace {word}`");
         let text = format!("the disk of node {name} is slow");
         Problem::new(ProblemKind::SlowDisk, &name, text, remedy)
     })
