@@ -81,7 +81,7 @@ impl Exit {
 
 impl Display for Exit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:#}", self.error)
+        f.write_str(&crate::print::output::harmless(&format!("{:#}", self.error)))
     }
 }
 

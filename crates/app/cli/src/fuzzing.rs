@@ -11,17 +11,17 @@ use crate::print::text;
 /// The script of a transaction. Each line is also parsed as words, a duration, URLs, an endpoint and a command line.
 #[must_use]
 pub fn command_text(data: &[u8]) -> bool {
-    let Ok(given) = std::str::from_utf8(data) else { return false };
-    for line in given.lines() {
+    for line in data.split(|&byte| byte == b'\n') {
         if let Ok(found) = words::split(line) {
             let quoted: Vec<String> =
-                found.iter().map(|word| text::quoted(word.as_bytes())).collect();
+                found.iter().map(|word| text::quoted(word.as_encoded_bytes())).collect();
             assert_eq!(
-                words::split(&quoted.join(" ")),
+                words::split(quoted.join(" ").as_bytes()),
                 Ok(found),
                 "quoted words can be parsed again"
             );
         }
+        let Ok(line) = str::from_utf8(line) else { continue };
         let _no_panic = text::parse_duration(line).map(text::duration);
         for url in net::Url::list(line).unwrap_or_default() {
             assert_eq!(url.to_string().parse(), Ok(url), "a printed URL can be parsed again");
@@ -36,16 +36,15 @@ pub fn command_text(data: &[u8]) -> bool {
             assert!(!usage.to_string().is_empty(), "an error has a message");
         }
     }
-    let mut script = data;
-    txn::read(&mut script, false).is_ok()
+    txn::read(data, false).is_ok()
 }
 
 /// Scripts of transactions, durations, URLs and commands.
 #[must_use]
 pub fn command_text_samples() -> Vec<Vec<u8>> {
     let texts: [&[u8]; 4] = [
-        b"mod(\"a\") > \"0\"\nval(\"b\") = \"x y\"\n\nput a \"1 2\" --prev-kv\n\nget a --prefix\ndel b\n",
-        b"lease(\"k\\x41\\u00e9\") != \"7\"\nver(\"a\") < \"3\"\n\n\nput 'a \"b\"' --lease=1 c\n",
+        b"mod(\"a\") > \"0\"\nval(\"b\") = \"x y\"\n\nput a \"1 2\" --prev-kv\n\nget a --prefix\ndel b\n\n",
+        b"lease(\"k\\x41\\u00e9\") != \"7\"\nver(\"a\") < \"3\"\n\n\nput 'a \"b\"' --lease=1 c\n\n",
         b"1m30s\n1.5h\n250ms\nhttp://[::1]:2380,http://a:1\nlocalhost:2379\n",
         b"get a b --limit=3 --rev 7\nlease grant 60\nmember add x --peer-urls=http://a:1\n",
     ];

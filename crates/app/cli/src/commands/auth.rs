@@ -1,7 +1,5 @@
 //! `auth`, `user` and `role`.
 
-use std::fmt::Write as _;
-
 use bytes::Bytes;
 use client::{Client, Safety};
 use daemon::go_bool;
@@ -9,9 +7,10 @@ use proto::authpb::{Permission, UserAddOptions, permission::Type};
 use proto::etcdserverpb as pb;
 use proto::method::auth as method;
 
+use super::argument::ByteArg;
 use super::{Cluster, password};
 use crate::exit::{Exit, Result};
-use crate::print::auth::Reply;
+use crate::print::auth::{Reply, Role, describe_keys};
 use crate::print::json::{self, Object};
 use crate::print::print;
 
@@ -154,10 +153,10 @@ pub(crate) enum RoleCommand {
 pub(crate) struct Keys {
     /// The first key
     #[arg(id = "first_key", value_name = "KEY")]
-    key: String,
+    key: ByteArg,
     /// The key after the last one
     #[arg(conflicts_with_all = ["prefix", "from_key"])]
-    end: Option<String>,
+    end: Option<ByteArg>,
     /// All keys that begin with KEY
     #[arg(long, conflicts_with = "from_key")]
     prefix: bool,
@@ -188,14 +187,11 @@ async fn change(
     client: &Client,
     path: &'static str,
     request: impl prost::Message,
-    done: String,
+    done: impl AsRef<[u8]>,
 ) -> Result<Reply> {
     let response: pb::AuthEnableResponse = client.call(Safety::Write, path, &request).await?;
-    Ok(Reply { header: response.header, text: done + "\n", fields: Object::default() })
-}
-
-fn lines(names: &[String]) -> String {
-    names.iter().map(|name| format!("{name}\n")).collect()
+    let text = [done.as_ref(), b"\n"].concat();
+    Ok(Reply { header: response.header, text, fields: Object::default() })
 }
 
 fn names(field: &'static str, names: &[String]) -> Object {
@@ -212,7 +208,7 @@ impl AuthCommand {
             Self::Enable => {
                 // This changes nothing if root has the role already.
                 let grant = pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
-                match change(&client, method::USER_GRANT_ROLE, grant, String::new()).await {
+                match change(&client, method::USER_GRANT_ROLE, grant, "").await {
                     Err(error)
                         if error.to_string() == keyspace::Error::UserNotFound.to_string() =>
                     {
@@ -234,7 +230,8 @@ impl AuthCommand {
                 let pb::AuthStatusResponse { header, enabled, auth_revision } =
                     client.call(Safety::Read, method::STATUS, &pb::AuthStatusRequest {}).await?;
                 let text =
-                    format!("Authentication Status: {enabled}\nAuthRevision: {auth_revision}\n");
+                    format!("Authentication Status: {enabled}\nAuthRevision: {auth_revision}\n")
+                        .into();
                 let fields = Object::default().with_nonzero("enabled", enabled);
                 Reply { header, text, fields: fields.with_nonzero("authRevision", auth_revision) }
             }
@@ -251,10 +248,14 @@ impl UserCommand {
     pub(crate) async fn run(self, Cluster { client, style }: Cluster) -> Result<()> {
         let reply = match self {
             Self::Add { name, new_user_password, no_password, .. } => {
-                let (name, password) = match (new_user_password, name.split_once(':')) {
+                // An empty option counts as absent, as in etcdctl.
+                let given = new_user_password.filter(|password| !password.is_empty());
+                let (name, password) = match (given, name.split_once(':')) {
                     _ if no_password => (name, String::new()),
                     (Some(password), _) => (name, password),
-                    (None, Some((name, password))) => (name.to_owned(), password.to_owned()),
+                    (None, Some((name, password))) => {
+                        (name.to_owned(), password::check_new(password.to_owned())?)
+                    }
                     (None, None) => (name.clone(), password::read_new(&name)?),
                 };
                 let (done, options) =
@@ -275,7 +276,7 @@ impl UserCommand {
                 let all: String = roles.iter().map(|role| format!(" {role}")).collect();
                 Reply {
                     header,
-                    text: format!("User: {name}\nRoles:{all}\n"),
+                    text: format!("User: {name}\nRoles:{all}\n").into(),
                     fields: names("roles", &roles),
                 }
             }
@@ -283,14 +284,14 @@ impl UserCommand {
                 let pb::AuthUserListResponse { header, users } = client
                     .call(Safety::Read, method::USER_LIST, &pb::AuthUserListRequest {})
                     .await?;
-                Reply { header, text: lines(&users), fields: names("users", &users) }
+                let text: String = users.iter().map(|name| format!("{name}\n")).collect();
+                Reply { header, text: text.into(), fields: names("users", &users) }
             }
             Self::Passwd { name, .. } => {
                 let password = password::read_new(&name)?;
                 let request =
                     pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-                change(&client, method::USER_CHANGE_PASSWORD, request, "Password updated".into())
-                    .await?
+                change(&client, method::USER_CHANGE_PASSWORD, request, "Password updated").await?
             }
             Self::GrantRole { name: user, role } => {
                 let done = format!("Role {role} is granted to user {user}");
@@ -325,16 +326,14 @@ impl RoleCommand {
             }
             Self::Get { role } => {
                 let request = pb::AuthRoleGetRequest { role: role.clone() };
-                let pb::AuthRoleGetResponse { header, perm } =
-                    client.call(Safety::Read, method::ROLE_GET, &request).await?;
-                let fields = Object::default().with_nonzero("perm", json::list(&perm));
-                Reply { header, text: describe_role(&role, &perm), fields }
+                let response = client.call(Safety::Read, method::ROLE_GET, &request).await?;
+                return print(&Role { name: role, response }, style);
             }
             Self::List => {
-                let pb::AuthRoleListResponse { header, roles } = client
+                let response: pb::AuthRoleListResponse = client
                     .call(Safety::Read, method::ROLE_LIST, &pb::AuthRoleListRequest {})
                     .await?;
-                Reply { header, text: lines(&roles), fields: names("roles", &roles) }
+                return print(&response, style);
             }
             Self::GrantPermission { role: name, kind, keys } => {
                 let (done, (key, range_end)) = (format!("Role {name} updated"), keys.span());
@@ -343,41 +342,19 @@ impl RoleCommand {
                 change(&client, method::ROLE_GRANT_PERMISSION, request, done).await?
             }
             Self::RevokePermission { role, keys } => {
+                let typed = keys.key.clone();
                 let (key, range_end) = keys.span();
                 let what = if range_end.is_empty() { "key" } else { "range" };
-                let keys = describe_keys(&key, &range_end);
-                let done = format!("Permission of {what} {keys} is revoked from role {role}");
+                let done = [
+                    format!("Permission of {what} ").into_bytes(),
+                    describe_keys(&typed, &range_end),
+                    format!(" is revoked from role {role}").into_bytes(),
+                ]
+                .concat();
                 let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
                 change(&client, method::ROLE_REVOKE_PERMISSION, request, done).await?
             }
         };
         print(&reply, style)
     }
-}
-
-fn describe_keys(key: &[u8], range_end: &[u8]) -> String {
-    let (first, end) = (String::from_utf8_lossy(key), String::from_utf8_lossy(range_end));
-    match range_end {
-        [] => first.into_owned(),
-        [0] => format!("[{first}, <open ended>"),
-        _ => format!("[{first}, {end})"),
-    }
-}
-
-fn describe_role(role: &str, permissions: &[Permission]) -> String {
-    let mut text = format!("Role {role}\n");
-    for (heading, only) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {
-        let _infallible = writeln!(text, "{heading}");
-        let types = [only as i32, Type::Readwrite as i32];
-        for Permission { key, range_end, .. } in
-            permissions.iter().filter(|p| types.contains(&p.perm_type))
-        {
-            let _infallible = write!(text, "\t{}", describe_keys(key, range_end));
-            if !key.is_empty() && client::kv::prefix_end(key) == *range_end {
-                let _infallible = write!(text, " (prefix {})", String::from_utf8_lossy(key));
-            }
-            text.push('\n');
-        }
-    }
-    text
 }

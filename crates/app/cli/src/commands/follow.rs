@@ -83,7 +83,7 @@ pub(crate) struct FollowArgs {
     #[arg(long, required = true, value_name = "URL,...", value_delimiter = ',')]
     source: Vec<String>,
     /// The keyspace in that Quorate cluster [default: the one that the URLs select]
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     source_keyspace: Option<String>,
     /// Authorities for the certificates of the source [default: those of the operating system]
     #[arg(long, value_name = "FILE")]
@@ -191,7 +191,10 @@ async fn with_retries(call: impl AsyncFn() -> client::Result<pb::Job>) -> Result
 /// Makes a path absolute, because the nodes have other working directories. Returns an empty string for `None`.
 fn absolute(file: Option<&Path>) -> Result<String> {
     let path = file.map(std::path::absolute).transpose().map_err(Exit::bad_args)?;
-    Ok(path.unwrap_or_default().to_string_lossy().into_owned())
+    path.unwrap_or_default().into_os_string().into_string().map_err(|path| {
+        let shown = ::text::printable(path.as_encoded_bytes());
+        Exit::bad_args(format!("{shown}: the nodes accept only paths in UTF-8"))
+    })
 }
 
 impl FollowArgs {
@@ -241,14 +244,13 @@ impl FollowArgs {
         else {
             return Ok(None);
         };
-        let text = std::fs::read_to_string(file).map_err(|error| {
+        let password = ::text::file::secret(file).map_err(|error| {
             Exit::io(format!(
                 "{}: {error}. With default, this command needs the file, too",
                 file.display()
             ))
         })?;
-        let user =
-            Some(User { name, password: text.lines().next().unwrap_or_default().to_owned() });
+        let user = Some(User { name, password });
         Ok(Some(Client::new(client::Config { user, ..client.config().clone() })))
     }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use client::{Client, Code, Get};
 
+use super::argument::{ByteArg, escaped_key};
 use super::inherited::parse_fencing_token;
-use super::keyspace::parse_boundary;
 use super::{Cluster, Global};
 use crate::exit::{Exit, Result};
 use crate::print::guard::{self, LockState};
@@ -37,7 +37,7 @@ Examples:
   quorate guard add /schedule/ --election /primary")]
     Add {
         /// The prefix. Write a backslash as \x5c, and any other byte in the same way
-        #[arg(value_parser = parse_boundary)]
+        #[arg(value_parser = escaped_key())]
         prefix: Bytes,
         #[command(flatten)]
         name: LockName,
@@ -50,7 +50,7 @@ if you may not read the keys of the lock. `quorate lock NAME --who` shows users 
     /// Remove a guard, and keep its keys. This needs the role root
     Remove {
         /// The whole prefix, as in `quorate guard list`
-        #[arg(value_parser = parse_boundary)]
+        #[arg(value_parser = escaped_key())]
         prefix: Bytes,
     },
     /// Ask whether a fencing token is that of the current holder
@@ -80,7 +80,7 @@ Examples:
 pub(crate) struct LockName {
     /// The name that `quorate lock` or `quorate elect` uses
     #[arg(long, visible_alias = "election", value_name = "NAME")]
-    lock: String,
+    lock: ByteArg,
 }
 
 impl GuardCommand {
@@ -96,12 +96,12 @@ impl GuardCommand {
         match self {
             Self::Add { prefix, name } => {
                 client.guard_add(prefix.clone(), name.lock.clone()).await?;
-                if name.lock.ends_with('/') {
+                if name.lock.ends_with(b"/") {
                     eprintln!(
                         "Warning: the last slash is part of the lock's name, so its clients must also name it"
                     );
                 }
-                print(&guard::added(&prefix, name.lock.as_bytes()), *style)
+                print(&guard::added(&prefix, &name.lock), *style)
             }
             Self::Remove { prefix } => {
                 client.guard_remove(prefix.clone()).await?;

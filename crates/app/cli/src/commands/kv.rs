@@ -8,11 +8,15 @@ use client::kv::prefix_end;
 use client::{Delete, Get, Put};
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
+use super::argument::ByteArg;
 use super::time::parse_time;
 use super::{Cluster, lease_id};
 use crate::exit::{Exit, Result};
-use crate::print::text::{duration, parse_duration};
+use crate::print::text::{duration, parse_duration, size};
 use crate::print::{Format, Style, print, print_text};
+
+/// The bound for a value on stdin. No server accepts as much.
+const VALUE_BYTES_MAX: u64 = 256 << 20;
 
 /// Write a key
 #[derive(Debug, Clone, clap::Args)]
@@ -25,9 +29,9 @@ Examples:
   quorate put temperature -- -3          write a value that starts with a hyphen")]
 pub(crate) struct PutArgs {
     /// The key
-    key: String,
-    /// The value [default: read from stdin]
-    value: Option<String>,
+    key: ByteArg,
+    /// The value [default: all bytes of stdin, which must not be empty]
+    value: Option<ByteArg>,
     /// Attach the key to this lease (hexadecimal id)
     #[arg(long, value_name = "ID", default_value = "0")]
     lease: String,
@@ -48,10 +52,8 @@ impl PutArgs {
     /// # Errors
     /// If the value is missing, or is given together with `--ignore-value`.
     pub(crate) fn request(self, stdin: bool) -> Result<Put> {
-        let needs =
-            || Exit::bad_args("put command needs 1 argument and input from stdin or 2 arguments");
         if self.key.is_empty() {
-            return Err(needs());
+            return Err(Exit::bad_args("the key is empty"));
         }
         let value = match (self.value, self.ignore_value) {
             (Some(_), true) => {
@@ -61,12 +63,8 @@ impl PutArgs {
             }
             (None, true) => Bytes::new(),
             (Some(value), false) => value.into(),
-            (None, false) if stdin => {
-                let mut value = Vec::new();
-                std::io::stdin().read_to_end(&mut value).map_err(Exit::io)?;
-                value.into()
-            }
-            (None, false) => return Err(needs()),
+            (None, false) if stdin => value_from_stdin()?,
+            (None, false) => return Err(Exit::bad_args("the value is missing")),
         };
         let mut request = Put::new(self.key, value).lease(lease_id(&self.lease)?);
         request.0.prev_kv = self.prev_kv;
@@ -85,14 +83,29 @@ impl PutArgs {
     }
 }
 
+/// Empty input usually comes from a program that has failed, so it must not erase a value.
+fn value_from_stdin() -> Result<Bytes> {
+    let mut value = Vec::new();
+    std::io::stdin().take(VALUE_BYTES_MAX + 1).read_to_end(&mut value).map_err(Exit::io)?;
+    if value.is_empty() {
+        return Err(Exit::bad_args(
+            "stdin is empty, so nothing was written. For an empty value, pass '' after the key",
+        ));
+    }
+    if value.len() as u64 > VALUE_BYTES_MAX {
+        return Err(Exit::invalid_input(format!("stdin has more than {}", size(VALUE_BYTES_MAX))));
+    }
+    Ok(value.into())
+}
+
 /// The arguments that select a key or a range of keys.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Span {
     /// The key, or the first key of a key range
     #[arg(allow_hyphen_values = false)]
-    key: String,
+    key: ByteArg,
     /// The end of the key range, which excludes it
-    range_end: Option<String>,
+    range_end: Option<ByteArg>,
     /// Select all keys that start with KEY; an empty KEY selects all keys
     #[arg(long)]
     prefix: bool,
@@ -117,12 +130,13 @@ impl Span {
                 "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
             ));
         }
-        let first = if self.key.is_empty() { "\0".into() } else { self.key.clone() };
+        let key = Bytes::from(self.key);
+        let first = if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() };
         Ok(match self.range_end {
-            Some(end) => (self.key.into(), end.into()),
-            None if self.prefix => (first.into(), prefix_end(self.key.as_bytes())),
-            None if self.from_key => (first.into(), Bytes::from_static(b"\0")),
-            None => (self.key.into(), Bytes::new()),
+            Some(end) => (key, end.into()),
+            None if self.prefix => (first, prefix_end(&key)),
+            None if self.from_key => (first, Bytes::from_static(b"\0")),
+            None => (key, Bytes::new()),
         })
     }
 }
@@ -168,6 +182,18 @@ pub(crate) struct GetArgs {
     /// Accept a response that lacks the writes of this time, such as 5s. The member then rarely waits for the leader
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "consistency")]
     pub(super) max_staleness: Option<Duration>,
+    /// Only keys that were created at this revision or later
+    #[arg(long, value_name = "N", default_value_t = 0, hide_short_help = true)]
+    min_create_rev: i64,
+    /// Only keys that were created at this revision or earlier; 0 for no limit
+    #[arg(long, value_name = "N", default_value_t = 0, hide_short_help = true)]
+    max_create_rev: i64,
+    /// Only keys that were last written at this revision or later
+    #[arg(long, value_name = "N", default_value_t = 0, hide_short_help = true)]
+    min_mod_rev: i64,
+    /// Only keys that were last written at this revision or earlier; 0 for no limit
+    #[arg(long, value_name = "N", default_value_t = 0, hide_short_help = true)]
+    max_mod_rev: i64,
     /// Print keys without values
     #[arg(long)]
     keys_only: bool,
@@ -213,6 +239,10 @@ impl GetArgs {
         };
         get.0.limit = self.limit;
         get.0.revision = self.rev;
+        get.0.min_create_revision = self.min_create_rev;
+        get.0.max_create_revision = self.max_create_rev;
+        get.0.min_mod_revision = self.min_mod_rev;
+        get.0.max_mod_revision = self.max_mod_rev;
         get.0.keys_only = self.keys_only;
         get.0.count_only = self.count_only;
         Ok(get)
@@ -256,6 +286,9 @@ pub(crate) struct DelArgs {
     /// Print the deleted keys and values
     #[arg(long)]
     prev_kv: bool,
+    /// Has no effect. etcdctl needs it to delete a key range without a delay
+    #[arg(long, hide_short_help = true)]
+    range: bool,
 }
 
 impl DelArgs {

@@ -1,13 +1,16 @@
 //! `lock` and `elect`.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
+use ::text::printable;
 use client::{Get, Lock, Loss};
 use proto::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 
+use super::argument::ByteArg;
 use super::lease::parse_ttl;
 use super::signals::StopSignals;
 use super::{Cluster, Global};
@@ -39,7 +42,7 @@ Examples:
   quorate lock deploy --ttl 30s -- sh -c 'echo $QUORATE_FENCING_TOKEN'")]
 pub(crate) struct LockArgs {
     /// Name of the lock
-    name: String,
+    name: ByteArg,
     #[command(flatten)]
     work: WorkArgs,
     /// Time after which the lock is released if this process is killed. A number means seconds
@@ -68,12 +71,12 @@ impl LockArgs {
     /// If the lock cannot be acquired, or is lost, or if COMMAND fails.
     pub(crate) async fn run(self, cluster: Cluster, global: &Global) -> Result<()> {
         if self.who {
-            return super::clients::show_queue(&cluster, &self.name, "holds").await;
+            return super::clients::show_queue(&cluster, as_text(&self.name)?, "holds").await;
         }
-        let title = format!("the lock {}", self.name);
+        let title = format!("the lock {}", printable(&*self.name));
         let holder =
             Holder { cluster, global, title, work: self.work, signals: StopSignals::listen() };
-        holder.run(&self.name, String::new(), self.ttl).await
+        holder.run(&self.name, ByteArg::default(), self.ttl).await
     }
 }
 
@@ -91,10 +94,10 @@ Examples:
   quorate elect primary --who               show the users and addresses of the candidates")]
 pub(crate) struct ElectArgs {
     /// Name of the election
-    name: String,
+    name: ByteArg,
     /// Value that observers see while this candidate leads
     #[arg(required_unless_present_any = ["listen", "who"], conflicts_with_all = ["listen", "who"])]
-    proposal: Option<String>,
+    proposal: Option<ByteArg>,
     #[command(flatten)]
     work: WorkArgs,
     /// Time after which the next candidate leads if this process is killed. A number means seconds
@@ -115,19 +118,23 @@ impl ElectArgs {
     /// If a request fails, if the leadership is lost, or if COMMAND fails.
     pub(crate) async fn run(self, cluster: Cluster, global: &Global) -> Result<()> {
         if self.who {
-            return super::clients::show_queue(&cluster, &self.name, "leads").await;
+            return super::clients::show_queue(&cluster, as_text(&self.name)?, "leads").await;
         }
         let Some(proposal) = self.proposal else {
             return listen(&self.name, &cluster).await;
         };
-        let title = format!("the leadership of {}", self.name);
+        let title = format!("the leadership of {}", printable(&*self.name));
         let holder =
             Holder { cluster, global, title, work: self.work, signals: StopSignals::listen() };
         holder.run(&self.name, proposal, self.ttl).await
     }
 }
 
-async fn listen(name: &str, cluster: &Cluster) -> Result<()> {
+fn as_text(name: &[u8]) -> Result<&str> {
+    str::from_utf8(name).map_err(|_| Exit::bad_args("--who needs a name in UTF-8"))
+}
+
+async fn listen(name: &[u8], cluster: &Cluster) -> Result<()> {
     let mut observer = cluster.client.observe(name).await?;
     loop {
         let (header, leader) = observer.next().await?;
@@ -149,7 +156,7 @@ struct Holder<'a> {
 }
 
 impl Holder<'_> {
-    async fn run(mut self, name: &str, value: String, ttl: i64) -> Result<()> {
+    async fn run(mut self, name: &[u8], value: ByteArg, ttl: i64) -> Result<()> {
         let contender = self.cluster.client.contend(name, value, ttl).await?;
         let Some(lock) = contender.acquire_unless(self.signals.received()).await? else {
             if self.work.command.is_empty() {
@@ -178,7 +185,7 @@ impl Holder<'_> {
         self.global.pass_to(&mut command, client.config().user.as_ref(), lock.fencing_token())?;
         let child = command
             .args(args)
-            .env("ETCD_LOCK_KEY", String::from_utf8_lossy(lock.key()).as_ref())
+            .env("ETCD_LOCK_KEY", OsStr::from_bytes(lock.key()))
             .env("ETCD_LOCK_REV", lock.fencing_token().to_string())
             .kill_on_drop(true)
             .spawn()

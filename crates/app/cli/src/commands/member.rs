@@ -1,7 +1,5 @@
 //! `member`: lists and changes the members of the cluster.
 
-use std::fmt::Write as _;
-
 use proto::etcdserverpb as pb;
 
 use super::{Cluster, member_id};
@@ -126,14 +124,22 @@ pub(super) fn initial_cluster(name: &str, response: &pb::MemberAddResponse) -> S
 pub(super) fn start_hint(name: &str, response: &pb::MemberAddResponse) -> String {
     let peer_urls =
         response.member.as_ref().map_or_else(String::new, |member| member.peer_urls.join(","));
-    let mut hint = String::new();
-    let _infallible = write!(
-        hint,
-        "\nETCD_NAME=\"{name}\"\nETCD_INITIAL_CLUSTER=\"{}\"\n\
-         ETCD_INITIAL_ADVERTISE_PEER_URLS=\"{peer_urls}\"\nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
-        initial_cluster(name, response)
-    );
-    hint
+    format!(
+        "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\n\
+         ETCD_INITIAL_ADVERTISE_PEER_URLS={}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
+        shell_value(name),
+        shell_value(&initial_cluster(name, response)),
+        shell_value(&peer_urls)
+    )
+}
+
+/// The value of a variable, in double quotes as etcdctl prints it, unless a shell would then read something else.
+fn shell_value(value: &str) -> String {
+    if value.contains(['"', '$', '`', '\\', '!']) || ::text::printable(value) != value {
+        ::text::shell::word(value)
+    } else {
+        format!("\"{value}\"")
+    }
 }
 
 #[cfg(test)]
@@ -158,5 +164,6 @@ mod tests {
         assert!(hint.contains("ETCD_INITIAL_CLUSTER=\"a=http://a:1,b=http://b:1\"\n"), "{hint}");
         assert!(hint.contains("ETCD_NAME=\"b\"\n"));
         assert!(hint.contains("ETCD_INITIAL_ADVERTISE_PEER_URLS=\"http://b:1\"\n"));
+        assert!(start_hint("$(id)", &response).contains("ETCD_NAME='$(id)'\n"));
     }
 }

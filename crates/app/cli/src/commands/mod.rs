@@ -1,5 +1,15 @@
 //! The commands of `quorate`. Those that send requests to a cluster behave like the commands of etcdctl.
 
+// These replace the macros of the standard library, so that no warning or question passes control characters to the terminal.
+macro_rules! eprint {
+    ($($part:tt)+) => { $crate::print::output::to_stderr(format_args!($($part)+), "") };
+}
+macro_rules! eprintln {
+    () => { eprint!("\n") };
+    ($($part:tt)+) => { $crate::print::output::to_stderr(format_args!($($part)+), "\n") };
+}
+
+mod argument;
 pub(crate) mod auth;
 pub(crate) mod backup;
 pub(crate) mod bench;
@@ -248,7 +258,8 @@ impl Global {
         let Some(user) = self.user.as_deref().filter(|user| !user.is_empty()) else {
             return Ok(None);
         };
-        let (name, password) = match (&self.password, user.split_once(':')) {
+        let password = self.password.as_ref().filter(|password| !password.is_empty());
+        let (name, password) = match (password, user.split_once(':')) {
             (Some(password), _) => (user, password.clone()),
             (None, Some((name, password))) => (name, password.to_owned()),
             (None, None) => (user, password::read("Password")?),

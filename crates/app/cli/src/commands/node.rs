@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use ::text::shell;
 use client::Client;
 use proto::quorate::v1 as pb;
 
@@ -233,8 +234,9 @@ async fn drain(Cluster { client, style }: &Cluster, node: &pb::Node, force: bool
         |node: &pb::Node| node.leaders + u64::from(node.health == "up" && node.version.is_empty());
     wait_for(client, &format!("Leaders on {name}"), |cluster| of_node(cluster, node.id, leaders))
         .await?;
+    let word = shell::word(name);
     let text =
-        format!("Node {name} has no leaders. `quorate node resume {name}` allows them again\n");
+        format!("Node {name} has no leaders. `quorate node resume {word}` allows them again\n");
     print_outcome(text, object_of(node).with("duty", "draining"), *style)
 }
 
@@ -312,15 +314,17 @@ pub(super) async fn replace(cluster: &Cluster, old: &pb::Node) -> Result<()> {
     eprintln!(
         "Start the new node with its own name and URLs, an empty data directory, and these options:"
     );
-    let text = format!("--join {urls} --join-token {token}{locality}\n");
+    let words = member.peer_urls.iter().map(shell::word).collect::<Vec<_>>().join(",");
+    let text = format!("--join {words} --join-token {token}{locality}\n");
     let object = Object::default()
         .with("join", urls)
         .with("join_token", token)
         .with("locality", old.locality.join(","));
     print_outcome(text, object, *style)?;
     let name = &old.name;
+    let word = shell::word(name);
     eprintln!(
-        "If it has the address of {name}, interrupt this command, and run `quorate node replace {name} --name {name}`"
+        "If it has the address of {name}, interrupt this command, and run `quorate node replace {word} --name {word}`"
     );
     let (began, is_new) =
         (Instant::now(), |node: &pb::Node| before.iter().all(|known| known.id != node.id));

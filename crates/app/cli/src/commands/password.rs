@@ -1,9 +1,10 @@
 //! Reads passwords.
 
-use std::io::{BufRead as _, IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 
 use crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 use crossterm::terminal;
+use text::lines::Lines;
 
 use crate::exit::{Exit, Result};
 
@@ -13,17 +14,28 @@ use crate::exit::{Exit, Result};
 /// If the input ends, or the user interrupts it.
 pub(crate) fn read(prompt: &str) -> Result<String> {
     if !std::io::stdin().is_terminal() {
-        let line = std::io::stdin().lock().lines().next();
+        let line = Lines::new(std::io::stdin().lock()).read().map_err(unreadable)?;
         let missing = || Exit::bad_args("a password is missing: pass it as an option, or on stdin");
-        return line.ok_or_else(missing)?.map_err(Exit::io);
+        return text::file::read_from(&line.ok_or_else(missing)?.bytes[..]).map_err(unreadable);
     }
     terminal::enable_raw_mode().map_err(Exit::io)?;
     eprint!("{prompt}: ");
-    let _only_the_prompt = std::io::stderr().flush();
     let password = typed();
     terminal::disable_raw_mode().map_err(Exit::io)?;
     eprintln!();
     password
+}
+
+fn unreadable(error: std::io::Error) -> Exit {
+    Exit::invalid_input(format!("cannot read the password from stdin: {error}"))
+}
+
+/// Refuses an empty password, which usually comes from a variable that is not set, and would let everyone log in.
+pub(crate) fn check_new(password: String) -> Result<String> {
+    if password.is_empty() {
+        return Err(Exit::bad_args("the password is empty"));
+    }
+    Ok(password)
 }
 
 /// Like [`read`]. At a terminal, the user must type the password twice.
@@ -31,10 +43,7 @@ pub(crate) fn read(prompt: &str) -> Result<String> {
 /// # Errors
 /// Also if the password is empty, or the two differ.
 pub(crate) fn read_new(user: &str) -> Result<String> {
-    let password = read(&format!("Password of {user}"))?;
-    if password.is_empty() {
-        return Err(Exit::bad_args("the password is empty"));
-    }
+    let password = check_new(read(&format!("Password of {user}"))?)?;
     if std::io::stdin().is_terminal() && read("The same password again")? != password {
         return Err(Exit::bad_args("the two passwords differ"));
     }

@@ -9,8 +9,8 @@ use client::Client;
 use client::keyspaces::Freshness::MayBeOutdated;
 use proto::quorate::v1 as pb;
 
+use super::argument::escaped_key;
 use super::confirm::Confirmation;
-use super::keyspace::parse_boundary;
 use super::lost_ranges::LostRanges;
 use super::node::{self, find_in};
 use super::{Cluster, waiting};
@@ -54,7 +54,7 @@ pub(crate) enum RangeCommand {
     /// Show the range of --keyspace that has a key, or would have it
     Locate {
         /// The key. Write a backslash as \x5c, and any other byte in the same way
-        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new().try_map(|text| parse_boundary(&text)))]
+        #[arg(value_parser = escaped_key().try_map(|key| if key.is_empty() { Err("the key is empty") } else { Ok(key) }))]
         key: Bytes,
     },
     /// Let a new range of --keyspace begin at a key, while clients run
@@ -64,7 +64,7 @@ pub(crate) enum RangeCommand {
     /// get as many replicas as they need to survive the same number of failures.
     Split {
         /// The key. Write a backslash as \x5c, and any other byte in the same way
-        #[arg(value_parser = parse_boundary)]
+        #[arg(value_parser = escaped_key())]
         key: Bytes,
         #[command(flatten)]
         confirmation: Confirmation,
@@ -75,7 +75,7 @@ pub(crate) enum RangeCommand {
     /// clients run, and the command shows the progress. A write to the range meanwhile cancels the merge.
     Merge {
         /// The first key of the range, as in `quorate range list`
-        #[arg(value_parser = parse_boundary)]
+        #[arg(value_parser = escaped_key())]
         key: Bytes,
     },
     /// Move a replica or the leader of a range, and wait for the result. The range then no longer moves for balance

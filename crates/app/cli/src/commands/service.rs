@@ -11,6 +11,7 @@ use client::{Client, Get, Safety};
 use discovery::registry::{self, Action, Change};
 use discovery::{Host as _, layout};
 use proto::quorate::v1 as pb;
+use text::shell;
 use tokio::time::Instant;
 
 use self::host::RemoteHost;
@@ -98,7 +99,8 @@ impl Selection {
         });
         if instances.is_empty() {
             return Err(Exit::failed(format!(
-                "no instance matches: `quorate service show {name}` has their nodes and ids"
+                "no instance matches: `quorate service show {}` has their nodes and ids",
+                shell::word(name)
             )));
         }
         Ok(instances)
@@ -151,7 +153,7 @@ fn instances(host: &RemoteHost<'_>) -> Vec<ShownInstance> {
         eprintln!(
             "Warning: invalid records are left out ({}). The first is {}: {error}. `quorate del KEY` removes it",
             state.invalid().len(),
-            printable(&String::from_utf8_lossy(key))
+            printable(key)
         );
     }
     ShownInstance::all(&state)
@@ -189,8 +191,9 @@ async fn deregister(
     let found = selection.find(&host)?;
     if found.len() > 1 && !all {
         return Err(Exit::bad_args(format!(
-            "{} instances match: select one with --node and --id from `quorate service show {name}`, or pass --all",
-            found.len()
+            "{} instances match: select one with --node and --id from `quorate service show {}`, or pass --all",
+            found.len(),
+            shell::word(name)
         )));
     }
     for instance in &found {

@@ -8,7 +8,8 @@ use proto::quorate::v1 as pb;
 use super::Cluster;
 use crate::exit::Result;
 use crate::print::node::Overview;
-use crate::print::{Format, print, print_text, render};
+use crate::print::output::{Data, harmless};
+use crate::print::{Format, print, render};
 
 /// How often `top` updates the screen. The nodes measure their rates in the same interval.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -52,11 +53,13 @@ impl TopArgs {
             );
         }
         loop {
-            let screen = match client.nodes(request).await {
-                Ok(cluster) => render(&Overview(cluster), *style)?,
-                Err(error) => format!("{error}\n"),
-            };
-            print_text(&format!("{CLEAR}{screen}"))?;
+            let mut screen = Data::default();
+            screen.push(CLEAR);
+            match client.nodes(request).await {
+                Ok(cluster) => screen.push(render(&Overview(cluster), *style)?),
+                Err(error) => screen.line(harmless(&error.to_string())),
+            }
+            screen.print()?;
             tokio::time::sleep(REFRESH_INTERVAL).await;
         }
     }

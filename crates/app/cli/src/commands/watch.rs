@@ -5,10 +5,11 @@ use std::ffi::OsString;
 use clap::Parser as _;
 use client::{Watch, WatchError, Watcher};
 use proto::mvccpb;
-use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::sync::broadcast;
+use text::lines::Lines;
+use tokio::sync::{broadcast, mpsc};
 
 use super::Cluster;
+use super::argument::ByteArg;
 use super::time::parse_time;
 use super::words::split;
 use crate::exit::{Exit, Result};
@@ -35,10 +36,11 @@ Examples:
 pub(crate) struct WatchArgs {
     /// The key, or the first key of a key range
     #[arg(required_unless_present = "interactive")]
-    key: Option<String>,
+    key: Option<ByteArg>,
     /// The end of the key range, which excludes it
-    range_end: Option<String>,
-    /// Command to run for each event. Its environment contains ETCD_WATCH_{REVISION,EVENT_TYPE,KEY,VALUE}
+    range_end: Option<ByteArg>,
+    /// Command to run for each event. Its environment contains ETCD_WATCH_{REVISION,EVENT_TYPE,KEY,VALUE}; the last three are
+    /// quoted as in Go
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
     /// Watch all keys that start with KEY; an empty KEY selects all keys
@@ -57,7 +59,7 @@ pub(crate) struct WatchArgs {
     #[arg(long)]
     progress_notify: bool,
     /// Read watches and progress requests from stdin, one per line
-    #[arg(short, long)]
+    #[arg(short, long, conflicts_with_all = ["key", "command", "prefix", "rev", "since", "prev_kv", "progress_notify"])]
     interactive: bool,
 }
 
@@ -159,7 +161,9 @@ fn report_end(cluster: &Cluster, error: WatchError) -> Result<()> {
         WatchError::Rejected(_) | WatchError::Malformed(_) => return Err(error.into()),
     };
     eprintln!("watch was canceled ({reason})");
-    print(&Watched { compact_revision, canceled: true, ..Default::default() }, cluster.style)?;
+    let cancel_reason = if compact_revision == 0 { reason } else { String::new() };
+    let end = Watched { compact_revision, canceled: true, cancel_reason, ..Default::default() };
+    print(&end, cluster.style)?;
     Err(Exit::interrupted("watch is canceled by the server"))
 }
 
@@ -188,20 +192,41 @@ async fn run_command(command: &[OsString], revision: i64, event: &mvccpb::Event)
     Err(Exit::child(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
 }
 
+/// Reads stdin in a thread, which ends with the process. A line that is cut off could name another key, so it counts as the end.
+fn lines_of_stdin() -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
+    let (sender, receiver) = mpsc::channel(1);
+    std::thread::spawn(move || {
+        let mut lines = Lines::new(std::io::stdin().lock());
+        loop {
+            let line = match lines.read() {
+                Ok(Some(line)) if line.is_complete => Ok(line.bytes),
+                Ok(_) => return,
+                Err(error) => Err(error),
+            };
+            if sender.blocking_send(line).is_err() {
+                return;
+            }
+        }
+    });
+    receiver
+}
+
 /// Starts a watch for each line `watch ...` from stdin. The line `progress` requests the progress of all watches.
 async fn interactive(cluster: Cluster) -> Result<()> {
     let (progress, _) = broadcast::channel(PROGRESS_QUEUE_MAX);
-    let (ends, mut ended) = tokio::sync::mpsc::channel::<Exit>(1);
-    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    let (ends, mut ended) = mpsc::channel::<Exit>(1);
+    let mut lines = lines_of_stdin();
     loop {
         let line = tokio::select! {
-            line = lines.next_line() => line.map_err(Exit::io)?,
+            line = lines.recv() => line.transpose().map_err(Exit::invalid_input)?,
             Some(exit) = ended.recv() => return Err(exit),
         };
         let Some(line) = line else {
             return Err(Exit::invalid_input("error reading watch request line: EOF"));
         };
-        let words = split(&line).map_err(Exit::invalid_input)?;
+        let shown = text::printable(&line);
+        let words =
+            split(&line).map_err(|cause| Exit::invalid_input(format!("{shown}: {cause}")))?;
         if words.is_empty() {
             continue;
         }
@@ -218,7 +243,7 @@ async fn interactive(cluster: Cluster) -> Result<()> {
                     }
                 });
             }
-            Err(error) => eprintln!("Invalid command {line}: {error}"),
+            Err(error) => eprintln!("Invalid command {shown}: {error}"),
         }
     }
 }

@@ -6,6 +6,7 @@ use proto::etcdserverpb::response_op::Response;
 use proto::{etcdserverpb as pb, mvccpb};
 
 use super::json::{self, Json, Object};
+use super::output::Data;
 use super::{Show, Style, text};
 
 /// Appends the fields of the header. A missing header is printed with zeros. Only responses about keys have a revision.
@@ -33,22 +34,18 @@ fn fields_kv(prefix: &str, kv: &mvccpb::KeyValue, style: Style, out: &mut String
     );
 }
 
-/// Converts bytes for the simple format. Invalid UTF-8 is replaced.
-fn raw(bytes: &[u8], style: Style) -> String {
-    if style.hex { text::hex(bytes) } else { String::from_utf8_lossy(bytes).into_owned() }
-}
-
-fn simple_kv(kv: &mvccpb::KeyValue, style: Style, out: &mut String) {
+fn simple_kv(kv: &mvccpb::KeyValue, style: Style, out: &mut Data) {
+    let mut line = |bytes: &[u8]| {
+        if style.hex { out.line(text::hex(bytes)) } else { out.line(bytes) }
+    };
     if !style.value_only {
-        out.push_str(&raw(&kv.key, style));
-        out.push('\n');
+        line(&kv.key);
     }
-    out.push_str(&raw(&kv.value, style));
-    out.push('\n');
+    line(&kv.value);
 }
 
-impl Show for pb::RangeResponse {
-    fn simple(&self, style: Style, out: &mut String) {
+impl Show<Data> for pb::RangeResponse {
+    fn simple(&self, style: Style, out: &mut Data) {
         self.kvs.iter().for_each(|kv| simple_kv(kv, style, out));
     }
 
@@ -63,9 +60,9 @@ impl Show for pb::RangeResponse {
     }
 }
 
-impl Show for pb::PutResponse {
-    fn simple(&self, style: Style, out: &mut String) {
-        out.push_str("OK\n");
+impl Show<Data> for pb::PutResponse {
+    fn simple(&self, style: Style, out: &mut Data) {
+        out.line("OK");
         self.prev_kv.iter().for_each(|kv| simple_kv(kv, style, out));
     }
 
@@ -79,9 +76,9 @@ impl Show for pb::PutResponse {
     }
 }
 
-impl Show for pb::DeleteRangeResponse {
-    fn simple(&self, style: Style, out: &mut String) {
-        let _infallible = writeln!(out, "{}", self.deleted);
+impl Show<Data> for pb::DeleteRangeResponse {
+    fn simple(&self, style: Style, out: &mut Data) {
+        out.line(self.deleted.to_string());
         self.prev_kvs.iter().for_each(|kv| simple_kv(kv, style, out));
     }
 
@@ -96,11 +93,11 @@ impl Show for pb::DeleteRangeResponse {
     }
 }
 
-impl Show for pb::TxnResponse {
-    fn simple(&self, style: Style, out: &mut String) {
-        out.push_str(if self.succeeded { "SUCCESS\n" } else { "FAILURE\n" });
+impl Show<Data> for pb::TxnResponse {
+    fn simple(&self, style: Style, out: &mut Data) {
+        out.line(if self.succeeded { "SUCCESS" } else { "FAILURE" });
         for op in &self.responses {
-            out.push('\n');
+            out.line("");
             match &op.response {
                 Some(Response::ResponseRange(range)) => range.simple(style, out),
                 Some(Response::ResponsePut(put)) => put.simple(style, out),
@@ -137,12 +134,13 @@ pub(crate) struct Watched {
     pub(crate) events: Vec<mvccpb::Event>,
     pub(crate) compact_revision: i64,
     pub(crate) canceled: bool,
+    pub(crate) cancel_reason: String,
 }
 
-impl Show for Watched {
-    fn simple(&self, style: Style, out: &mut String) {
+impl Show<Data> for Watched {
+    fn simple(&self, style: Style, out: &mut Data) {
         for event in &self.events {
-            let _infallible = writeln!(out, "{}", event_type(event));
+            out.line(event_type(event));
             event.prev_kv.iter().for_each(|kv| simple_kv(kv, style, out));
             event.kv.iter().for_each(|kv| simple_kv(kv, style, out));
         }
@@ -164,6 +162,7 @@ impl Show for Watched {
             .with("CompactRevision", self.compact_revision)
             .with("Canceled", self.canceled)
             .with("Created", false)
+            .with("CancelReason", self.cancel_reason.as_str())
             .into()
     }
 }

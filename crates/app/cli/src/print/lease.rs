@@ -6,6 +6,7 @@ use proto::etcdserverpb as pb;
 
 use super::json::{self, Json, Object, embedded_header};
 use super::kv::fields_header;
+use super::output::Data;
 use super::{Show, Style};
 
 fn fields_id_ttl(
@@ -79,20 +80,20 @@ pub(crate) struct TimeToLive {
     pub(crate) response: pb::LeaseTimeToLiveResponse,
 }
 
-impl Show for TimeToLive {
-    fn simple(&self, _style: Style, out: &mut String) {
+impl Show<Data> for TimeToLive {
+    fn simple(&self, _style: Style, out: &mut Data) {
         let pb::LeaseTimeToLiveResponse { id, ttl, granted_ttl, keys, .. } = &self.response;
         if *granted_ttl == 0 && *ttl == -1 {
-            let _infallible = writeln!(out, "lease {id:016x} already expired");
+            out.line(format!("lease {id:016x} already expired"));
             return;
         }
-        let _infallible =
-            write!(out, "lease {id:016x} granted with TTL({granted_ttl}s), remaining({ttl}s)");
+        out.push(format!("lease {id:016x} granted with TTL({granted_ttl}s), remaining({ttl}s)"));
         if self.with_keys {
-            let keys: Vec<_> = keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
-            let _infallible = write!(out, ", attached keys([{}])", keys.join(" "));
+            out.push(", attached keys([");
+            out.push(keys.iter().map(|key| &key[..]).collect::<Vec<_>>().join(&b' '));
+            out.push("])");
         }
-        out.push('\n');
+        out.line("");
     }
 
     fn fields(&self, style: Style, out: &mut String) {

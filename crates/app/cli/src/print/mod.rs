@@ -1,7 +1,12 @@
 //! Formats responses like etcdctl, in its four output formats.
 //!
-//! Each response implements [`Show`] for the formats `simple`, `fields` and `json`. Some also support `table`. This
-//! module returns text, and a command prints it in one write.
+//! Each response implements [`Show`] for the formats `simple`, `fields` and `json`. Some also support `table`. A command prints a
+//! response in one write, through [`output`].
+
+/// Replaces the macro of the standard library, so that no warning passes control characters to the terminal.
+macro_rules! eprintln {
+    ($($part:tt)+) => { $crate::print::output::to_stderr(format_args!($($part)+), "\n") };
+}
 
 pub(crate) mod auth;
 pub(crate) mod backup;
@@ -17,6 +22,7 @@ pub(crate) mod keyspace;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod node;
+pub(crate) mod output;
 pub(crate) mod service;
 pub(crate) mod settings;
 mod shards;
@@ -27,6 +33,7 @@ pub(crate) mod text;
 
 use crate::exit::{Exit, Result};
 use json::{Json, Object};
+use output::{Data, Output};
 
 /// An output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -78,9 +85,9 @@ impl Style {
     }
 }
 
-/// A response that can be formatted.
-pub(crate) trait Show {
-    fn simple(&self, style: Style, out: &mut String);
+/// A response that can be formatted. One with keys or values implements `Show<Data>`; the others are reports for people.
+pub(crate) trait Show<Simple: Output = String> {
+    fn simple(&self, style: Style, out: &mut Simple);
     fn fields(&self, style: Style, out: &mut String);
     fn json(&self, style: Style) -> Json;
     /// The headings and rows of the table, if the response supports this format.
@@ -113,26 +120,33 @@ impl Show for Summary {
 ///
 /// # Errors
 /// If the response does not support the format.
-pub(crate) fn render(response: &impl Show, style: Style) -> Result<String> {
-    let mut out = String::new();
-    match style.format {
-        Format::Simple => response.simple(style, &mut out),
-        Format::Fields => response.fields(style, &mut out),
-        Format::Json => out = response.json(style).to_line().map_err(Exit::failed)?,
+pub(crate) fn render<Simple: Output>(response: &impl Show<Simple>, style: Style) -> Result<Data> {
+    let escaped = match style.format {
+        Format::Simple => {
+            let mut out = Simple::default();
+            response.simple(style, &mut out);
+            return Ok(out.into_data());
+        }
+        Format::Fields => {
+            let mut out = String::new();
+            response.fields(style, &mut out);
+            out
+        }
+        Format::Json => response.json(style).to_line().map_err(Exit::failed)?,
         Format::Table => match response.table() {
-            Some((headings, rows)) => out = text::table(headings, &rows),
+            Some((headings, rows)) => text::table(headings, &rows),
             None => return Err(Exit::bad_feature("table not supported as output format")),
         },
-    }
-    Ok(out)
+    };
+    Ok(escaped.into_bytes().into())
 }
 
 /// Prints a response to stdout.
 ///
 /// # Errors
 /// The errors of [`render`], or if stdout is closed.
-pub(crate) fn print(response: &impl Show, style: Style) -> Result<()> {
-    print_text(&render(response, style)?)
+pub(crate) fn print<Simple: Output>(response: &impl Show<Simple>, style: Style) -> Result<()> {
+    render(response, style)?.print()
 }
 
 /// Prints what a command has done: the `text` for users, or the `object` for programs. It supports every format, because the change
@@ -147,12 +161,10 @@ pub(crate) fn print_outcome(text: String, object: Object, style: Style) -> Resul
     }
 }
 
-/// Prints text to stdout without buffering.
+/// Prints a report to stdout without buffering.
 ///
 /// # Errors
 /// If stdout is closed.
 pub(crate) fn print_text(text: &str) -> Result<()> {
-    use std::io::Write as _;
-    let mut stdout = std::io::stdout().lock();
-    stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).map_err(Exit::io)
+    text.to_owned().into_data().print()
 }

@@ -244,7 +244,10 @@ impl Overview {
         let keys = |keys: &[RankedKey], amount| {
             let object = |one: &RankedKey| {
                 let object = Object::default().with("keyspace", one.keyspace.as_str());
-                object.with("key", &*String::from_utf8_lossy(&one.key)).with(amount, one.amount)
+                // JSON has only text, so `key` is just a description of a key that is not UTF-8.
+                let key = str::from_utf8(&one.key)
+                    .map_or_else(|_| ::text::printable(&one.key), str::to_owned);
+                object.with("key", key).with("key_base64", &one.key).with(amount, one.amount)
             };
             list(keys.iter().map(object))
         };

@@ -117,16 +117,12 @@ impl ShownInstance {
 }
 
 /// One short line without control characters.
-pub(crate) fn printable(text: &str) -> String {
-    let mut out = String::new();
-    for (position, one) in text.chars().enumerate() {
-        match one {
-            _ if position == TEXT_CHARS_MAX => return out + "…",
-            '"' | '\'' => out.push(one),
-            _ => out.extend(one.escape_debug()),
-        }
+pub(crate) fn printable(bytes: impl AsRef<[u8]>) -> String {
+    let shown = ::text::printable(bytes);
+    match shown.char_indices().nth(TEXT_CHARS_MAX) {
+        Some((end, _)) => format!("{}…", &shown[..end]),
+        None => shown,
     }
-    out
 }
 
 /// An instance without a port has the port 0.
@@ -199,7 +195,7 @@ pub(crate) fn services(instances: &[ShownInstance]) -> Listing {
         object = object.with("unchecked", unchecked as u64);
         let tags: BTreeSet<_> = group.iter().flat_map(|one| &one.service.tags).collect();
         let tags: Vec<_> = tags.into_iter().map(String::as_str).collect();
-        cells.push(printable(&tags.join(",")));
+        cells.push(printable(tags.join(",")));
         listing.push(&[&cells], object.with("tags", list(tags)));
     }
     listing

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use daemon::units::SIZE_UNITS;
 pub(crate) use daemon::units::{parse_duration, parse_size};
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory as _};
 
 /// Go's `%q`: quotes a string, and escapes characters that are not printable.
 pub(crate) fn quoted(bytes: &[u8]) -> String {
@@ -35,9 +36,15 @@ fn quote_char(c: char, out: &mut String) {
         '\u{b}' => out.write_str("\\v"),
         ' ' => out.write_char(' '),
         c if code < 0x80 && c.is_control() => write!(out, "\\x{code:02x}"),
-        c if c.is_control() || c.is_whitespace() => write!(out, "\\u{code:04x}"),
-        c => out.write_char(c),
+        c if c.is_ascii() || is_printable_in_go(c) => out.write_char(c),
+        _ if code <= 0xffff => write!(out, "\\u{code:04x}"),
+        _ => write!(out, "\\U{code:08x}"),
     };
+}
+
+fn is_printable_in_go(c: char) -> bool {
+    let group = c.general_category_group();
+    !matches!(group, GeneralCategoryGroup::Separator | GeneralCategoryGroup::Other)
 }
 
 /// Formats bytes for the option `--hex`: `\x6b\x65\x79`.
@@ -140,8 +147,14 @@ pub(crate) fn duration(duration: Duration) -> String {
     }
 }
 
+/// Escapes the control characters of all cells, so that no cell can forge a row.
+fn printable_cells(rows: &[Vec<String>]) -> Vec<Vec<String>> {
+    rows.iter().map(|row| row.iter().map(text::printable).collect()).collect()
+}
+
 /// Aligns rows under their headings, without borders. Cells without a heading are left out.
-pub(crate) fn columns(headings: &[&str], mut rows: Vec<Vec<String>>) -> String {
+pub(crate) fn columns(headings: &[&str], rows: Vec<Vec<String>>) -> String {
+    let mut rows = printable_cells(&rows);
     rows.insert(0, headings.iter().map(|&heading| heading.to_owned()).collect());
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: Vec<usize> = (0..headings.len()).filter_map(width).collect();
@@ -156,6 +169,7 @@ pub(crate) fn columns(headings: &[&str], mut rows: Vec<Vec<String>>) -> String {
 
 /// Formats a table with borders, centred headings and right-aligned cells.
 pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
+    let rows = &printable_cells(rows);
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());
         cells.chain([headings[column].len()]).max().unwrap_or(0)
@@ -196,6 +210,15 @@ mod tests {
         assert_eq!(quoted(b"a\"b\\c\n\t\x01\x7f"), r#""a\"b\\c\n\t\x01\x7f""#);
         assert_eq!(quoted("é\u{a0}".as_bytes()), "\"é\\u00a0\"");
         assert_eq!(quoted(b"\xff\xfeok"), r#""\xff\xfeok""#);
+        let invisible = "\u{202e}\u{feff}\u{e000}\u{e0001}";
+        assert_eq!(quoted(invisible.as_bytes()), r#""\u202e\ufeff\ue000\U000e0001""#);
+    }
+
+    #[test]
+    fn a_cell_stays_in_its_row() {
+        let rows = vec![vec!["a\n\u{1b}".to_owned(), "b".to_owned()]];
+        assert!(table(&["X", "Y"], &rows).contains(r"│ a\n\x1b │ b │"));
+        assert_eq!(columns(&["X", "Y"], rows), "X        Y\na\\n\\x1b  b\n");
     }
 
     #[test]

@@ -138,7 +138,7 @@ fn everything_is_described_and_has_one_name() {
 #[test]
 fn an_option_has_the_same_kind_of_value_in_all_commands() {
     // etcd and etcdctl have fixed one meaning of these.
-    const AMBIGUOUS: [&str; 3] = ["limit", "prefix", "from"];
+    const AMBIGUOUS: [&str; 4] = ["limit", "prefix", "from", "range"];
     let mut kinds = BTreeMap::<String, BTreeMap<String, String>>::new();
     for (path, command) in all_commands() {
         for arg in own_arguments(&command) {

@@ -5,6 +5,7 @@
 mod bench;
 mod conventions;
 mod demo;
+mod input;
 mod restore;
 mod server;
 mod signals;

@@ -33,6 +33,13 @@ impl Server {
         server
     }
 
+    /// The program, with the address of this server.
+    pub(crate) fn command(&self) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+        command.args(["--endpoints", &self.endpoint]);
+        command
+    }
+
     /// Runs a command with JSON as its output, and without a terminal.
     pub(crate) fn run(&self, line: &str) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));

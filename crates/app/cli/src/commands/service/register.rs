@@ -166,9 +166,9 @@ impl RegisterArgs {
         let own = layout::instance(&self.name, self.node(), &self.id());
         let node_and_id = &own[layout::service(&self.name).len()..];
         for other in all.iter().filter(|other| other.key != own) {
-            let key = String::from_utf8_lossy(&other.key);
-            if let Some((service, rest)) = key.trim_start_matches(layout::SERVICES).split_once('/')
-                && rest.as_bytes() == node_and_id
+            let mut parts = other.key[layout::SERVICES.len()..].splitn(2, |&byte| byte == b'/');
+            if let Some(service) = parts.next()
+                && parts.next() == Some(node_and_id)
             {
                 return Err(Exit::failed(format!(
                     "the service {} has an instance with this id on this node: deregister it, or pass another --id",
