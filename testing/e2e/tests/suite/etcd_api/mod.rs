@@ -6,5 +6,6 @@ mod etcdctl;
 mod gateway;
 mod leases;
 mod quorate_commands;
+mod random_commands;
 mod streams;
 mod watch;

@@ -3,6 +3,7 @@
 //! Commands that read must have the same output and exit code. Commands that write change the revision, so the tests
 //! ignore the values of numbers in their output.
 
+use std::ffi::OsStr;
 use std::io::Write as _;
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 use e2e::tools::{Version, etcd_tool, quorate};
 
 /// A real etcd on free ports. Dropping it ends the process.
-struct Etcd {
+pub(super) struct Etcd {
     child: Child,
     endpoint: String,
     etcdctl: PathBuf,
@@ -21,7 +22,7 @@ struct Etcd {
 }
 
 impl Etcd {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         let etcd = etcd_tool(Version::V37, "etcd").unwrap();
         let etcdctl = etcd_tool(Version::V37, "etcdctl").unwrap();
         let quorate = quorate().unwrap().path;
@@ -47,7 +48,7 @@ impl Etcd {
         this
     }
 
-    fn run(&self, mut command: Command, args: &[&str], stdin: &str) -> Output {
+    fn run(&self, mut command: Command, args: &[impl AsRef<OsStr>], stdin: &[u8]) -> Output {
         let mut child = command
             .args(["--endpoints", &self.endpoint])
             .args(args)
@@ -58,16 +59,16 @@ impl Etcd {
             .spawn()
             .unwrap();
         // If the command does not read its input, it may have ended before this write.
-        let _broken_pipe = child.stdin.take().unwrap().write_all(stdin.as_bytes());
+        let _broken_pipe = child.stdin.take().unwrap().write_all(stdin);
         child.wait_with_output().unwrap()
     }
 
-    fn quorate(&self, args: &[&str], stdin: &str) -> Output {
-        self.run(Command::new(&self.quorate), args, stdin)
+    pub(super) fn quorate(&self, args: &[impl AsRef<OsStr>], stdin: impl AsRef<[u8]>) -> Output {
+        self.run(Command::new(&self.quorate), args, stdin.as_ref())
     }
 
-    fn etcdctl(&self, args: &[&str], stdin: &str) -> Output {
-        self.run(Command::new(&self.etcdctl), args, stdin)
+    pub(super) fn etcdctl(&self, args: &[impl AsRef<OsStr>], stdin: impl AsRef<[u8]>) -> Output {
+        self.run(Command::new(&self.etcdctl), args, stdin.as_ref())
     }
 
     fn text(output: &Output) -> String {
@@ -131,7 +132,7 @@ fn without_numbers(text: &str) -> String {
     out
 }
 
-const FORMATS: [&str; 3] = ["simple", "fields", "json"];
+pub(super) const FORMATS: [&str; 3] = ["simple", "fields", "json"];
 
 #[test]
 fn only_numbers_are_ignored() {
@@ -249,7 +250,8 @@ fn a_revoked_lease_deletes_its_keys() {
     let id = text.split_whitespace().nth(1).unwrap();
     assert!(etcd.quorate(&["put", "k", "v", "--lease", id], "").status.success());
     for format in FORMATS {
-        etcd.same(&["lease", "timetolive", id, "--keys", "-w", format], "");
+        // The remaining time can change between the two commands.
+        etcd.same_except_numbers(&[], &["lease", "timetolive", id, "--keys", "-w", format], "");
         etcd.same(&["lease", "list", "-w", format], "");
         etcd.same(&["lease", "keep-alive", id, "--once", "-w", format], "");
     }
