@@ -16,7 +16,9 @@ pub(crate) fn read(prompt: &str) -> Result<String> {
     if !std::io::stdin().is_terminal() {
         let line = Lines::new(std::io::stdin().lock()).read().map_err(unreadable)?;
         let missing = || Exit::bad_args("a password is missing: pass it as an option, or on stdin");
-        return text::file::read_from(&line.ok_or_else(missing)?.bytes[..]).map_err(unreadable);
+        let line = line.ok_or_else(missing)?;
+        let password = text::file::read_from(&line.bytes[..]).map_err(unreadable)?;
+        return Ok(password.trim_end_matches('\r').to_owned());
     }
     terminal::enable_raw_mode().map_err(Exit::io)?;
     eprint!("{prompt}: ");

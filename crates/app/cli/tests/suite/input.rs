@@ -72,6 +72,7 @@ fn a_password_on_stdin_is_read_as_editors_save_it() {
     stdout(&server, b"--user|root|put|k", b"pw\n\xff\xfe\r\n");
     let get = b"--user|root|get|k|--print-value-only";
     assert_eq!(stdout(&server, get, b"\xff\xfep\0w\0\r\0\n\0"), b"\xff\xfe\r\n\n");
+    stdout(&server, get, b"pw\r");
     stdout(&server, b"--user|root:pw|--password||get|k", b"");
 }
 
