@@ -340,8 +340,23 @@ fn over_quota(name: &str) -> Problem {
 fn node_down(node: &Node, needs_recovery: bool) -> Problem {
     let name = node.label();
     let what = if node.name.is_empty() { "was added, but has never started" } else { "is down" };
-    let command =
-        if needs_recovery { "cluster recover".to_owned() } else { format!("node replace {}", text::shell::word(&name)) };
+    let command = if needs_recovery {
+        "cluster recover".to_owned()
+    } else {
+        format!("node replace {}", text::shell::word(&name))
+    };
     let remedy = format!("start it. If it is lost for ever, run `quorate {command}`");
     Problem::new(ProblemKind::NodeDown, &name, format!("node {name} {what}"), remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_remedy_quotes_the_name_of_a_node() {
+        let node = Node { name: "rack 1".to_owned(), ..Node::default() };
+        let remedy = node_down(&node, false).remedy;
+        assert!(remedy.contains("`quorate node replace 'rack 1'`"), "{remedy}");
+    }
 }
