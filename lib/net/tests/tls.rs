@@ -152,6 +152,110 @@ async fn servers_accept_only_allowed_clients() {
     assert!(connect(&url, &bob).await.is_ok());
 }
 
+/// An element of DER.
+fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let content = parts.concat();
+    let length = u8::try_from(content.len()).unwrap();
+    let head: &[u8] = if length < 128 { &[tag, length] } else { &[tag, 0x81, length] };
+    [head, &content].concat()
+}
+
+/// A list that revokes one serial number. Nobody checks its signature.
+fn revocation_list(version: &[u8], serial: u8, extensions: &[u8]) -> Vec<u8> {
+    let algorithm = der(0x30, &[b"\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02"]);
+    let time = der(0x17, &[b"250101000000Z"]);
+    let entries = der(0x30, &[&der(0x30, &[&[2, 1, serial], &time])]);
+    let signed = der(0x30, &[version, &algorithm, &der(0x30, &[]), &time, &entries, extensions]);
+    der(0x30, &[&signed, &algorithm, &[3, 1, 0]])
+}
+
+/// A server that reads the file `crl`, and a client with the serial number 7.
+fn server_with_list(files: &Files) -> (Settings, Settings) {
+    let (authority, issuer) = custom("clients", None, |_| {});
+    let (client, _) = custom("client", Some(&issuer), |params| {
+        params.is_ca = IsCa::NoCa;
+        params.serial_number = Some(7.into());
+    });
+    std::fs::write(files.path("crl"), revocation_list(&[], 8, &[])).unwrap();
+    let server = Settings {
+        trusted_ca_file: Some(files.write("clients", &authority).cert_file),
+        crl_file: Some(files.path("crl")),
+        ..files.server()
+    };
+    (server, Settings { identity: Some(files.write("client", &client)), ..files.client() })
+}
+
+/// Replaces a file, as an operator should.
+fn replace(files: &Files, name: &str, bytes: impl AsRef<[u8]>) {
+    std::fs::write(files.path("new"), bytes).unwrap();
+    std::fs::rename(files.path("new"), files.path(name)).unwrap();
+}
+
+#[tokio::test]
+async fn each_form_of_a_revocation_list_counts() {
+    let files = Files::new();
+    let (server, client) = server_with_list(&files);
+    let url = serve(&server).await;
+    let indicator = der(0x30, &[b"\x06\x03\x55\x1d\x1b\x01\x01\xff\x04\x03\x02\x01\x01"]);
+    let delta = der(0xa0, &[&der(0x30, &[&indicator])]);
+    let first_version = revocation_list(&[], 7, &[]);
+    let other = revocation_list(&[], 8, &[]);
+    let armored = pem::encode(&pem::Pem::new("X509 CRL", first_version.clone()));
+    for (form, list) in [
+        ("version 1", first_version.clone()),
+        ("no extensions", revocation_list(&[2, 1, 1], 7, &[])),
+        ("delta", revocation_list(&[2, 1, 1], 7, &delta)),
+        ("the second of two", [&other[..], &first_version, b"\n"].concat()),
+        ("after text", format!("\u{feff}Certificate Revocation List\r\n{armored}").into_bytes()),
+    ] {
+        replace(&files, "crl", &other);
+        assert!(connect(&url, &client).await.is_ok(), "{form}");
+        replace(&files, "crl", list);
+        assert!(connect(&url, &client).await.is_err(), "{form}");
+    }
+}
+
+#[tokio::test]
+async fn a_revocation_counts_while_other_files_are_invalid() {
+    let files = Files::new();
+    let (server, client) = server_with_list(&files);
+    let url = serve(&server).await;
+    replace(&files, "server.key", "half of a k");
+    assert!(connect(&url, &client).await.is_ok());
+    replace(&files, "crl", revocation_list(&[], 7, &[]));
+    assert!(connect(&url, &client).await.is_err());
+    replace(&files, "crl", "");
+    assert!(connect(&url, &client).await.is_err(), "the previous list stays in use");
+}
+
+#[test]
+fn a_file_without_a_list_never_means_that_nothing_is_revoked() {
+    let files = Files::new();
+    let (server, _) = server_with_list(&files);
+    let acceptor = Acceptor::new(&server).unwrap();
+    let valid = revocation_list(&[], 7, &[]);
+    let certificate = std::fs::read(files.path("ca.crt")).unwrap();
+    let in_der = pem::parse(&certificate).unwrap().into_contents();
+    for wrong in [&b""[..], b"\n", &valid[..valid.len() - 1], &certificate, &in_der] {
+        replace(&files, "crl", wrong);
+        assert!(Acceptor::new(&server).is_err());
+        assert_eq!(acceptor.failures()[0].file, files.path("crl"));
+        replace(&files, "crl", &valid);
+        assert_eq!(acceptor.failures(), []);
+    }
+}
+
+#[tokio::test]
+async fn an_authority_that_is_commented_out_is_not_trusted() {
+    let files = Files::new();
+    let (server, client) = server_with_list(&files);
+    let url = serve(&server).await;
+    let read = |name| std::fs::read_to_string(files.path(name)).unwrap();
+    assert!(connect(&url, &client).await.is_ok());
+    replace(&files, "clients.crt", format!("{}# {}", read("ca.crt"), read("clients.crt")));
+    assert!(connect(&url, &client).await.is_err());
+}
+
 /// A certificate with this name and a new key. Without an issuer, it signs itself.
 fn custom(
     name: &str,

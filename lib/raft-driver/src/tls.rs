@@ -32,7 +32,7 @@ impl Tls {
 
     fn read(&self) -> io::Result<Contents> {
         let read = |path: &Path| {
-            std::fs::read(path).map_err(|error| {
+            text::file::read(path).map(String::into_bytes).map_err(|error| {
                 io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display()))
             })
         };

@@ -1,10 +1,11 @@
 //! Shows in metrics, in the console and in the log when certificates expire: those in the files of this node, and those of its clients.
+//! Also reports the files that have changed, and that the node cannot use.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use admin::Admin;
-use net::tls::{Acceptor, Certificate, Expiry, ExpiryWarnings};
+use net::tls::{Acceptor, Certificate, Expiry, ExpiryWarnings, ReloadFailure};
 use node::{Handle, Problem, ProblemKind};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -60,7 +61,12 @@ impl Certificates {
             let of_peers = node.peer_certificate_expiries();
             let files = self.report(clients.iter().flat_map(|tls| tls.expiries()).chain(of_peers));
             let expiring = files.iter().filter(|file| file.expires_soon);
-            let problems: Vec<_> = expiring.map(|file| problem(&node, file)).collect();
+            let mut problems: Vec<_> = expiring.map(|file| problem(&node, file)).collect();
+            let mut failures = node.peer_tls_failures();
+            failures.extend(clients.iter().flat_map(|tls| tls.failures()));
+            failures.sort();
+            failures.dedup_by(|later, first| later.file == first.file);
+            problems.extend(failures.iter().map(|failure| reload_problem(&node, failure)));
             *admin.certificates() = files;
             if std::mem::replace(&mut reported, problems.clone()) != problems {
                 node.set_problems(ProblemKind::Certificate, problems);
@@ -94,6 +100,16 @@ impl Certificates {
         }
         files
     }
+}
+
+fn reload_problem(node: &Handle, ReloadFailure { file, reason }: &ReloadFailure) -> Problem {
+    let own = node.label();
+    let file = file.display();
+    let text = format!(
+        "node {own} cannot use the changed file {file}, so its previous content still counts: {reason}"
+    );
+    let remedy = "correct the file; the node reads it without a restart. Do not restart the node before, because it would not start";
+    Problem::new(ProblemKind::Certificate, &format!("{own}:{file}:changed"), text, remedy)
 }
 
 fn problem(node: &Handle, certificate: &CertificateFile) -> Problem {

@@ -1,4 +1,4 @@
-//! Reads certificates and keys from PEM files, as etcd does.
+//! Reads certificates, keys and revocation lists from files, as etcd does.
 
 use std::path::Path;
 
@@ -7,12 +7,38 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-use super::x509::{Certificate, Trusted};
-use super::{Identity, TlsError};
+use super::x509::{Certificate, Revoked, Trusted};
+use super::{Identity, TlsError, armor};
 
 fn blocks(file: &Path) -> Result<Vec<Pem>, TlsError> {
+    let text = text::file::read(file).map_err(|error| TlsError::file(file, error))?;
+    armor::blocks(&text).map_err(|problem| TlsError::file(file, problem))
+}
+
+/// Reads revocation lists, in DER or PEM. A file without a list is an error, because it must not mean that nothing is revoked.
+pub(super) fn revoked(file: &Path) -> Result<Revoked, TlsError> {
     let bytes = std::fs::read(file).map_err(|error| TlsError::file(file, error))?;
-    pem::parse_many(bytes).map_err(|error| TlsError::file(file, error))
+    let mut revoked = Revoked::default();
+    if revoked.add(&bytes).is_some() {
+        return Ok(revoked);
+    }
+    let no_list = || TlsError::file(file, "it contains no complete revocation list in DER or PEM");
+    let text = text::file::read_from(&bytes[..]).map_err(|_| no_list())?;
+    let mut lists = armor::blocks(&text).map_err(|problem| TlsError::file(file, problem))?;
+    // The file may also contain the authority.
+    lists.retain(|block| block.tag() != "CERTIFICATE");
+    if lists.is_empty() {
+        return Err(no_list());
+    }
+    for list in lists {
+        revoked.add(list.contents()).ok_or_else(|| {
+            TlsError::file(
+                file,
+                format!("its {} is no revocation list", text::printable(list.tag())),
+            )
+        })?;
+    }
+    Ok(revoked)
 }
 
 /// There must be at least one block, and all must be certificates.

@@ -2,8 +2,9 @@
 //!
 //! The files are read again for the next connection when they have changed. Existing connections continue. If the new
 //! files are invalid, for example because a certificate does not belong to its key yet, the previous ones stay in use,
-//! and a warning is logged.
+//! and [`Acceptor::failures`] and [`Connector::failures`] say why.
 
+mod armor;
 mod ciphers;
 mod expiry;
 mod files;
@@ -28,11 +29,12 @@ use crate::stream::{self, Socket, Stream};
 use crate::url::Url;
 use reload::Reloaded;
 use repeats::Repeats;
-use verify::{Verifier, explained};
+use verify::{RevocationLists, Verifier, explained};
 
 pub use ciphers::{CipherSuiteError, CipherSuites, UnknownVersion, Version, Versions};
 pub use expiry::{Expiry, ExpiryWarnings};
 pub use issue::{Authority, IssueError, Issued, Purpose, self_signed};
+pub use reload::ReloadFailure;
 pub use verify::Rejection;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
@@ -126,15 +128,44 @@ struct Loaded<T> {
     expiries: Vec<Expiry>,
 }
 
+/// What one end of connections reads from its files.
+#[derive(Debug)]
+struct Side<T> {
+    loaded: Reloaded<Loaded<T>>,
+    revoked: RevocationLists,
+}
+
+impl<T: 'static> Side<T> {
+    fn new(
+        settings: &Settings,
+        load: fn(&Settings, &RevocationLists) -> Result<Loaded<T>, TlsError>,
+    ) -> Result<Self, TlsError> {
+        let read = |file: PathBuf| Reloaded::new(vec![file.clone()], move || files::revoked(&file));
+        let revoked = settings.crl_file.clone().map(read).transpose()?.map(Arc::new);
+        let own = settings.clone();
+        let lists = revoked.clone();
+        Ok(Self { loaded: Reloaded::new(settings.files(), move || load(&own, &lists))?, revoked })
+    }
+
+    fn get(&self) -> Arc<Loaded<T>> {
+        self.loaded.get()
+    }
+
+    fn failures(&self) -> Vec<ReloadFailure> {
+        let of_lists = self.revoked.as_deref().and_then(Reloaded::failure);
+        self.loaded.failure().into_iter().chain(of_lists).collect()
+    }
+}
+
 /// Accepts TLS connections.
 #[derive(Debug)]
-pub struct Acceptor(Reloaded<Loaded<ServerConfig>>, Repeats);
+pub struct Acceptor(Side<ServerConfig>, Repeats);
 
 /// Opens connections, with TLS if the URL requires it.
 #[derive(Debug)]
 pub struct Connector {
     /// `None` refuses URLs that require TLS.
-    config: Option<Reloaded<Loaded<ClientConfig>>>,
+    config: Option<Side<ClientConfig>>,
     expected: Expected,
 }
 
@@ -144,8 +175,7 @@ impl Acceptor {
     /// # Errors
     /// If a file is missing or invalid.
     pub fn new(settings: &Settings) -> Result<Self, TlsError> {
-        let (files, settings) = (settings.files(), settings.clone());
-        Ok(Self(Reloaded::new(files, move || settings.server())?, Repeats::default()))
+        Ok(Self(Side::new(settings, Settings::server)?, Repeats::default()))
     }
 
     /// Performs the handshake with a client. It does not end by itself if the client sends nothing.
@@ -174,6 +204,12 @@ impl Acceptor {
     pub fn expiries(&self) -> Vec<Expiry> {
         self.0.get().expiries.clone()
     }
+
+    /// The changed files that the next connection would not use.
+    #[must_use]
+    pub fn failures(&self) -> Vec<ReloadFailure> {
+        self.0.failures()
+    }
 }
 
 impl Connector {
@@ -182,10 +218,8 @@ impl Connector {
     /// # Errors
     /// If a file is missing or invalid.
     pub fn new(settings: &Settings) -> Result<Self, TlsError> {
-        let (files, expected, settings) =
-            (settings.files(), settings.expected.clone(), settings.clone());
-        let config = Some(Reloaded::new(files, move || settings.client())?);
-        Ok(Self { config, expected })
+        let config = Some(Side::new(settings, Settings::client)?);
+        Ok(Self { config, expected: settings.expected.clone() })
     }
 
     /// Connects only without TLS.
@@ -224,6 +258,12 @@ impl Connector {
     pub fn expiries(&self) -> Vec<Expiry> {
         self.config.as_ref().map(|config| config.get().expiries.clone()).unwrap_or_default()
     }
+
+    /// The changed files that the next connection would not use.
+    #[must_use]
+    pub fn failures(&self) -> Vec<ReloadFailure> {
+        self.config.as_ref().map(Side::failures).unwrap_or_default()
+    }
 }
 
 /// Encrypts connections to servers outside of the cluster. It never presents a certificate.
@@ -237,7 +277,7 @@ impl Anonymous {
     /// If there are none.
     pub fn new(verifies: bool) -> Result<Self, TlsError> {
         let expected = if verifies { Expected::UrlHost } else { Expected::Anything };
-        let loaded = Settings { expected, ..Settings::default() }.client()?;
+        let loaded = Settings { expected, ..Settings::default() }.client(&None)?;
         let mut config = Arc::unwrap_or_clone(loaded.config);
         // A resumed session does not check the certificate again, which may have expired since.
         config.resumption = rustls::client::Resumption::disabled();
@@ -261,13 +301,12 @@ impl Anonymous {
 }
 
 impl Settings {
-    /// All files that these settings refer to.
+    /// The files with certificates and keys.
     fn files(&self) -> Vec<PathBuf> {
         let identities = [&self.identity, &self.client_identity].into_iter().flatten();
         let mut files: Vec<PathBuf> =
             identities.flat_map(|i| [i.cert_file.clone(), i.key_file.clone()]).collect();
         files.extend(self.trusted_ca_file.clone());
-        files.extend(self.crl_file.clone());
         files
     }
 
@@ -281,14 +320,18 @@ impl Settings {
         self.versions.supported()
     }
 
-    fn verifier(&self, expiries: &mut Vec<Expiry>) -> Result<Arc<Verifier>, TlsError> {
+    fn verifier(
+        &self,
+        revoked: &RevocationLists,
+        expiries: &mut Vec<Expiry>,
+    ) -> Result<Arc<Verifier>, TlsError> {
         let file = self.trusted_ca_file.as_deref();
         let trusted = files::trusted(file)?;
         expiries.extend(file.and_then(|file| Expiry::first(file, &trusted.0)));
-        Verifier::new(trusted, self.crl_file.as_deref(), self.allowed.clone()).map(Arc::new)
+        Ok(Arc::new(Verifier::new(trusted, revoked.clone(), self.allowed.clone())))
     }
 
-    fn server(&self) -> Result<Loaded<ServerConfig>, TlsError> {
+    fn server(&self, revoked: &RevocationLists) -> Result<Loaded<ServerConfig>, TlsError> {
         let (identity, provider) =
             (self.identity.as_ref().ok_or(TlsError::NoIdentity)?, self.provider());
         let (presented, chain) = identity.read(&provider)?;
@@ -297,7 +340,7 @@ impl Settings {
             .with_protocol_versions(&self.versions())?;
         let checks_clients = self.client_cert_auth || self.trusted_ca_file.is_some();
         let builder = match checks_clients {
-            true => builder.with_client_cert_verifier(self.verifier(&mut expiries)?),
+            true => builder.with_client_cert_verifier(self.verifier(revoked, &mut expiries)?),
             false => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(Arc::new(presented));
@@ -310,11 +353,11 @@ impl Settings {
         Ok(Loaded { config: Arc::new(config), expiries })
     }
 
-    fn client(&self) -> Result<Loaded<ClientConfig>, TlsError> {
+    fn client(&self, revoked: &RevocationLists) -> Result<Loaded<ClientConfig>, TlsError> {
         let (provider, mut expiries) = (self.provider(), Vec::new());
         let verifier = match self.expected {
             Expected::Anything => Arc::new(Verifier::accept_all()),
-            _ => self.verifier(&mut expiries)?,
+            _ => self.verifier(revoked, &mut expiries)?,
         };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&self.versions())?
@@ -329,6 +372,10 @@ impl Settings {
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![ALPN[0].to_vec()];
+        if revoked.is_some() {
+            // A resumed session does not check the certificate again, which may have been revoked since.
+            config.resumption = rustls::client::Resumption::disabled();
+        }
         Ok(Loaded { config: Arc::new(config), expiries })
     }
 }

@@ -2,22 +2,20 @@
 
 use std::cell::Cell;
 use std::io;
-use std::path::Path;
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use std::time::{Duration, SystemTime};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error,
     SignatureScheme,
 };
-use webpki::{CertRevocationList, OwnedCertRevocationList};
 
-use super::x509::{Certificate, Reason, Refusal, Trusted, Usage, algorithms};
-use super::{Allowed, TlsError};
+use super::Allowed;
+use super::reload::Reloaded;
+use super::x509::{Certificate, Reason, Refusal, Revoked, Trusted, Usage, algorithms};
 
 tokio::task_local! {
     /// Why the current handshake has failed. An error of rustls can either select an alert or carry a text, and we need both.
@@ -73,6 +71,10 @@ fn refused(refusal: Refusal) -> Error {
     alert.into()
 }
 
+/// The lists in [`Settings::crl_file`](super::Settings::crl_file). They are reloaded on their own, so that a revocation counts even while
+/// another file is invalid.
+pub(super) type RevocationLists = Option<Arc<Reloaded<Revoked>>>;
+
 /// Checks the certificates of clients or of servers.
 #[derive(Debug)]
 pub(super) struct Verifier {
@@ -84,22 +86,16 @@ pub(super) struct Verifier {
 #[derive(Debug)]
 struct Rules {
     trusted: Trusted,
-    /// The lists of revoked certificates.
-    revoked: Vec<CertRevocationList<'static>>,
+    revoked: RevocationLists,
     allowed: Allowed,
     warned_of_authority: Once,
 }
 
 impl Verifier {
-    pub(super) fn new(
-        trusted: Trusted,
-        crl_file: Option<&Path>,
-        allowed: Allowed,
-    ) -> Result<Self, TlsError> {
-        let revoked = crl_file.map(read_lists).transpose()?.unwrap_or_default();
+    pub(super) fn new(trusted: Trusted, revoked: RevocationLists, allowed: Allowed) -> Self {
         let subjects = trusted.subjects().map(|subject| subject.to_vec().into()).collect();
         let rules = Rules { trusted, revoked, allowed, warned_of_authority: Once::new() };
-        Ok(Self { rules: Some(rules), subjects })
+        Self { rules: Some(rules), subjects }
     }
 
     pub(super) fn accept_all() -> Self {
@@ -121,12 +117,10 @@ impl Rules {
         let intermediates = intermediates.collect::<Result<Vec<_>, _>>()?;
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(now.as_secs());
         self.trusted.verify(&own, &intermediates, usage, now)?;
-        // Like etcd, ignore who has issued the list.
-        let is_revoked = |one: &&Certificate| {
-            let mut found = self.revoked.iter().map(|list| list.find_serial(one.serial_number()));
-            found.any(|found| !matches!(found, Ok(None)))
-        };
-        if let Some(revoked) = [&own].into_iter().chain(&intermediates).find(is_revoked) {
+        if let Some(lists) = self.revoked.as_deref().map(Reloaded::get)
+            && let Some(revoked) =
+                [&own].into_iter().chain(&intermediates).find(|one| lists.contains(one))
+        {
             return Err(revoked.refuse(Reason::Revoked));
         }
         let Allowed { common_names, host_names } = &self.allowed;
@@ -134,26 +128,6 @@ impl Rules {
             && (host_names.is_empty() || host_names.iter().any(|host| own.is_valid_for(host)));
         if is_allowed { Ok(own) } else { Err(own.refuse(Reason::NotAllowed)) }
     }
-}
-
-/// Reads revocation lists, in DER or PEM.
-fn read_lists(file: &Path) -> Result<Vec<CertRevocationList<'static>>, TlsError> {
-    let bytes = std::fs::read(file).map_err(|error| TlsError::file(file, error))?;
-    let lists = match bytes.starts_with(b"-----") {
-        true => CertificateRevocationListDer::pem_slice_iter(&bytes)
-            .map(|list| list.map(|list| list.to_vec()))
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| TlsError::file(file, error))?,
-        false => vec![bytes],
-    };
-    let parse = |list: &Vec<u8>| {
-        let list = OwnedCertRevocationList::from_der(list);
-        list.map(CertRevocationList::Owned).map_err(|error| {
-            let advice = "OpenSSL writes one if its configuration contains `crlnumber`";
-            TlsError::file(file, format!("not a revocation list of version 2 ({error}). {advice}"))
-        })
-    };
-    lists.iter().map(parse).collect()
 }
 
 /// Checks that the other end has the key of its certificate.

@@ -186,6 +186,11 @@ impl Links {
         }
     }
 
+    /// Why the files for either direction cannot be used.
+    pub(crate) fn tls_failures(&self) -> Vec<net::tls::ReloadFailure> {
+        self.acceptor.iter().flat_map(Acceptor::failures).chain(self.connector.failures()).collect()
+    }
+
     /// When the certificates for both directions expire.
     pub(crate) fn expiries(&self) -> Vec<net::tls::Expiry> {
         self.acceptor.iter().flat_map(Acceptor::expiries).chain(self.connector.expiries()).collect()

@@ -2,6 +2,7 @@
 //!
 //! - This module reads a [`Certificate`], with the help of `der` and `extensions`.
 //! - `chain` decides whether a certificate leads to a trusted one, and `refusal` explains why it does not.
+//! - `crl` reads the lists of revoked certificates.
 //! - `names` compares host names, and checks the name constraints of authorities.
 //! - `signature` selects the algorithm for a signature. Libraries do the cryptography.
 //!
@@ -9,6 +10,7 @@
 //! `testing/e2e/src/chains` compares both. Decision 0031 explains why we do not use the verifier of rustls.
 
 mod chain;
+mod crl;
 mod der;
 mod extensions;
 #[cfg(feature = "fuzzing")]
@@ -25,6 +27,7 @@ use extensions::Extensions;
 
 pub use self::der::date;
 pub(super) use chain::{Trusted, Usage};
+pub(super) use crl::Revoked;
 pub(super) use refusal::{Reason, Refusal};
 pub(super) use signature::{PublicKey, algorithms};
 
