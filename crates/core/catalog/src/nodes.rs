@@ -3,7 +3,10 @@
 //! Every node has a replica of the system range. A node that joins with a token begins without a vote, but serves all calls.
 //! From then on the placement controller chooses the voters, and `default` is no longer replicated on all members.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
+use cluster_version::ClusterVersion;
 use keyspace::{Error, Transaction, parse_urls};
 use mvcc::KeySpan;
 use placement::{Duty, Health, Node, Rules};
@@ -15,7 +18,7 @@ use crate::change::Editor;
 use crate::members::Members;
 use crate::read::{record, store};
 use crate::{
-    Catalog as _, KeyspaceChange, NodeVersions, VoteChange, Work, all_members, events,
+    Catalog, Keyspace, KeyspaceChange, NodeVersions, VoteChange, Work, all_members, events,
     expected_nodes, keys, keyspaces, member_id, members, upgrade,
 };
 
@@ -68,6 +71,27 @@ pub struct NodeRecord {
     /// See [`PeerAddress::version`](crate::PeerAddress::version).
     #[prost(uint64, tag = "15")]
     pub address_version: u64,
+    /// The quota that its options set for `default`: see [`Keyspace::quota_in`].
+    #[prost(uint64, optional, tag = "20")]
+    pub quota_bytes: Option<u64>,
+    /// By name, the options of which the value of a leader decides. Empty until the node has stored them.
+    #[prost(btree_map = "string, string", tag = "21")]
+    pub options: BTreeMap<String, String>,
+}
+
+impl Keyspace {
+    /// Its quota, or 0. If it takes that from the options of the nodes, this is the smallest of them, so that it holds whoever leads.
+    /// `own` are the limits of this node, which the catalog may not have yet.
+    ///
+    /// # Errors
+    /// If the catalog cannot be read.
+    pub fn quota_in(&self, catalog: &impl Catalog, own: &keyspace::Limits) -> Result<u64, Error> {
+        if self.settings.quota_bytes() > 0 || !self.settings.has_high_priority() {
+            return Ok(self.effective_quota(own));
+        }
+        let of_nodes = catalog.node_records()?.into_iter().filter_map(|node| node.quota_bytes);
+        Ok(of_nodes.chain(own.quota_bytes).min().unwrap_or(0))
+    }
 }
 
 impl NodeRecord {
@@ -177,6 +201,12 @@ pub struct NodeChange {
     /// checks could miss a keyspace that the caller has just created.
     #[prost(int64, tag = "7")]
     pub seen_revision: i64,
+    /// The new [`NodeRecord::quota_bytes`], for [`NodeAction::SetOptions`].
+    #[prost(uint64, optional, tag = "20")]
+    pub quota_bytes: Option<u64>,
+    /// The new [`NodeRecord::options`], for [`NodeAction::SetOptions`].
+    #[prost(btree_map = "string, string", tag = "21")]
+    pub options: BTreeMap<String, String>,
 }
 
 /// The kinds of changes.
@@ -203,6 +233,8 @@ pub enum NodeAction {
     /// Takes the next step to add a node of a node set, which has drawn its own id. It replaces the node that has its peer URLs. The
     /// member that asks for this has checked the secret of the set.
     Admit = 9,
+    /// Stores the options with which a node runs.
+    SetOptions = 20,
 }
 
 impl NodeChange {
@@ -291,6 +323,12 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result
         }
         NodeAction::Join => join(editor, change),
         NodeAction::Admit => admit(editor, change),
+        NodeAction::SetOptions => {
+            editor.txn.version_record()?.require(ClusterVersion::SECOND)?;
+            let NodeChange { quota_bytes, options, .. } = change.clone();
+            let node = existing(editor.txn, id)?;
+            put(editor.txn, &NodeRecord { quota_bytes, options, ..node })
+        }
         NodeAction::AddVote | NodeAction::RemoveVote => {
             let (node, votes) = (existing(editor.txn, id)?, action == NodeAction::AddVote);
             if node.votes == votes || node.is_learner || id == editor.facts.leader {

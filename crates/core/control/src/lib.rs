@@ -35,6 +35,7 @@ mod disk;
 mod identities;
 mod jobs;
 mod nodes;
+mod options;
 mod problems;
 mod reports;
 mod upgrade;
@@ -57,6 +58,7 @@ use disk::Disks;
 use jobs::Jobs;
 use nodes::observer::Observer;
 use nodes::quorum::QuorumWatch;
+use options::Options;
 use problems::Problems;
 use upgrade::Upgrade;
 
@@ -73,6 +75,7 @@ pub use nodes::Nodes;
 pub use nodes::links::{Links, Relay};
 pub use nodes::observer::Contact;
 pub use nodes::quorum::{MissingMember, QuorumReport};
+pub use options::LeaderOptions;
 pub use problems::list::{PROBLEMS_OF_KIND_MAX, Problem, ProblemKind};
 pub use reports::{
     LinkReport, Measured, NodeReport, RangeLoad, Replay, Usage, data_range_address,
@@ -220,6 +223,7 @@ pub struct Control {
     disks: Disks,
     controller: Controller,
     jobs: Jobs,
+    options: Options,
     problems: Problems,
     upgrade: Upgrade,
     commands: Vec<Command>,
@@ -242,6 +246,7 @@ impl Control {
             disks: Disks::new(config),
             controller: Controller::default(),
             jobs: Jobs::default(),
+            options: Options::default(),
             problems: Problems::default(),
             upgrade: Upgrade::new(config.directory_version),
             commands: Vec::new(),
@@ -581,8 +586,14 @@ impl Control {
 
 /// Jobs.
 impl Control {
-    /// Stores this description of the node in the catalog, and keeps it there.
-    pub fn publish(&mut self, now: Duration, description: Publish) -> Result<(), Error> {
+    /// Stores this description of the node and its options in the catalog, and keeps them there.
+    pub fn publish(
+        &mut self,
+        now: Duration,
+        description: Publish,
+        options: LeaderOptions,
+    ) -> Result<(), Error> {
+        self.options.own = Some(options);
         self.jobs.description = Some(description);
         self.reconcile_jobs(now)
     }
@@ -603,6 +614,11 @@ impl Control {
         self.commands.extend(self.upgrade.reconcile(self.known.at(now)));
         if let Some(description) = &mut self.jobs.description {
             description.versions = Some(self.upgrade.published());
+        }
+        self.commands.extend(self.options.reconcile(self.known.at(now))?);
+        if let Some(found) = self.options.compare(self.known.at(now))? {
+            let now_s = self.known.view.unix_time_s;
+            self.problems.list.set(now_s, ProblemKind::DifferentOptions, found);
         }
         self.jobs.reconcile(self.known.at(now), &mut self.commands)
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use control::LeaderOptions;
 use multiraft::{NodeId, RangeId};
 
 use super::ShardCount;
@@ -120,6 +121,39 @@ impl CoreConfig {
             memtable_flushes: self.memtable_flushes,
             directory_version: self.directory_version,
         }
+    }
+
+    /// The options that should be the same on all nodes. Each release must write a value in the same way, or the nodes seem to differ.
+    pub(super) fn leader_options(&self) -> LeaderOptions {
+        let limits = &self.machine.limits;
+        let CoreSettings { catalog_limits, auto_compaction, checks, control, reads, .. } =
+            self.settings;
+        let time = |time: Duration| format!("{}s", time.as_secs_f64());
+        let or_none = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
+        let reads = match reads {
+            Reads::Quorum => "quorum",
+            Reads::Lease => "lease",
+        };
+        let values = [
+            (LeaderOptions::QUOTA, or_none(limits.quota_bytes.map(|bytes| bytes.to_string()))),
+            (LeaderOptions::AUTO_COMPACTION, auto_compaction.to_string()),
+            (LeaderOptions::DEAD_AFTER, time(control.dead_after)),
+            ("bcrypt-cost-max", limits.bcrypt_cost_max.to_string()),
+            ("compact-hash-check-time", or_none(checks.after_compaction.map(time))),
+            ("corrupt-check-time", or_none(checks.interval.map(time))),
+            ("linearizable-reads", reads.to_owned()),
+            ("max-guards", limits.guards_max.to_string()),
+            ("max-keyspaces", catalog_limits.keyspaces_max.to_string()),
+            ("max-learners", catalog_limits.learners_max.to_string()),
+            ("max-leases", limits.leases_max.to_string()),
+            ("max-name-bytes", limits.name_bytes_max.to_string()),
+            ("max-request-bytes", limits.max_request_bytes.to_string()),
+            ("max-txn-ops", limits.max_txn_ops.to_string()),
+            ("max-user-bytes", limits.accounts_bytes_max.to_string()),
+            ("strict-reconfig-check", catalog_limits.strict_reconfig_check.to_string()),
+        ];
+        let values = values.map(|(name, value)| (name.to_owned(), value)).into();
+        LeaderOptions { quota_bytes: limits.quota_bytes, values }
     }
 
     /// For how long a message is held if nothing waits for it: 20 ms by default. A leader notices a missing answer only with its

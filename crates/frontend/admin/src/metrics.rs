@@ -70,7 +70,7 @@ pub async fn text(
         let is_leader = report.leader.is_some_and(|leader| leader.0 == own);
         Row {
             usage: usage.get(&keyspace.name).copied().unwrap_or_default(),
-            quota_bytes: keyspace.effective_quota(node.limits()),
+            quota_bytes: node.quota_of(&keyspace),
             labels: [("keyspace", keyspace.name)],
             rate_limit: keyspace.settings.rate_limit(),
             is_leader,

@@ -303,7 +303,8 @@ pub(crate) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
     let Placed { keyspace, range } = placed;
     let id = keyspace.id().0;
     let is_ready = keyspace.phase() == KeyspacePhase::Ready;
-    let settings = keyspace.effective_settings(handle.limits());
+    let mut settings = keyspace.effective_settings(handle.limits());
+    settings.quota_bytes = Some(handle.quota_of(&keyspace));
     let rules = keyspace.rules_of(&range).clone();
     let data_ranges = keyspace.data_ranges().len().try_into().unwrap_or(u32::MAX);
     let catalog::Keyspace { name, prefix_rules, origin, .. } = keyspace;

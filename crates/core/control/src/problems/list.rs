@@ -103,7 +103,7 @@ kinds! {
     ViolatedRules = "violated_rules",
     /// The wall clock of this node differs from those of its peers.
     WrongClock = "wrong_clock",
-    /// A certificate of this node expires soon.
+    /// A certificate of this node expires soon, or the node cannot use a changed file for TLS.
     Certificate = "certificate",
     /// This node cannot listen on the port of a keyspace.
     Port = "port",
@@ -111,6 +111,8 @@ kinds! {
     Discovery = "discovery",
     /// This node still has `--force-new-cluster`, which it ignores.
     ForgottenOption = "forgotten_option",
+    /// The nodes differ in an option of which the value of a leader decides.
+    DifferentOptions = "different_options",
     /// An operator has paused the moves of replicas.
     PlacementPaused = "placement_paused",
     /// The nodes run different releases, or an upgrade is not finalized.
@@ -122,8 +124,8 @@ impl ProblemKind {
     #[must_use]
     pub fn is_seen_by_all(self) -> bool {
         use ProblemKind::{
-            ConcentratedVoters, JobPaused, NodeDown, PlacementPaused, QuarantinedReplicas, Source,
-            TooFewReplicas, TooFewVoters, Upgrade, ViolatedRules,
+            ConcentratedVoters, DifferentOptions, JobPaused, NodeDown, PlacementPaused,
+            QuarantinedReplicas, Source, TooFewReplicas, TooFewVoters, Upgrade, ViolatedRules,
         };
         self.is_critical()
             || matches!(
@@ -136,6 +138,7 @@ impl ProblemKind {
                     | ConcentratedVoters
                     | Source
                     | ViolatedRules
+                    | DifferentOptions
                     | PlacementPaused
                     | Upgrade
             )

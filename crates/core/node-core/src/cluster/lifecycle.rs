@@ -178,14 +178,15 @@ impl CatalogChanges {
 }
 
 impl<E: Engine> Group<E> {
-    /// Takes over the settings in the catalog, which has this revision.
+    /// Takes over the settings in the catalog.
     pub(crate) fn handle_records(
         &mut self,
         placed: &Placed,
-        revision: mvcc::Revision,
+        catalog: &mvcc::View,
         config: &CoreConfig,
-    ) {
-        let quota_bytes = placed.keyspace.effective_quota(&config.machine.limits);
+    ) -> Result<(), Fatal> {
+        let quota_bytes =
+            placed.keyspace.quota_in(catalog, &config.machine.limits).map_err(state_error)?;
         self.machine.set_quota(Some(quota_bytes).filter(|&bytes| bytes > 0));
         self.machine.set_recoveries(placed.keyspace.recoveries_with(&placed.range));
         self.planned_span = crate::split::split_or_merge::PlannedSpan::of(placed);
@@ -197,10 +198,11 @@ impl<E: Engine> Group<E> {
         self.auto_compaction = placed.keyspace.auto_compaction();
         self.origin = placed.keyspace.origin;
         self.rate_limit = placed.keyspace.settings.rate_limit();
-        self.commit_wait = placed.commit_wait(revision);
+        self.commit_wait = placed.commit_wait(catalog.revision());
         self.generation = placed.range.generation;
         self.is_corrupt |=
             placed.range.placement.on(config.node.0).is_some_and(|own| own.is_corrupt);
+        Ok(())
     }
 }
 
@@ -290,9 +292,9 @@ impl<E: Engine> Shard<E> {
         self.moves.placement_changed(range);
         self.jobs.compactor.set_own(now, range, placed.keyspace.auto_compaction());
         let serves = self.serves(placement);
-        let revision = self.catalog().revision();
+        let catalog = self.catalog();
         if let Some(turn) = self.turn(range) {
-            turn.group.handle_records(placed, revision, &turn.shared.config);
+            turn.group.handle_records(placed, &catalog, &turn.shared.config)?;
             if (!serves || turn.group.is_corrupt) && std::mem::take(&mut turn.group.is_open) {
                 turn.shared.output.moved.push(range);
             }
@@ -337,7 +339,8 @@ impl<E: Engine> Shard<E> {
     fn wake_for_new_limits(&mut self, now: Duration, placed: &Placed) -> Result<(), Fatal> {
         let range = placed.range.id();
         let Some(bytes) = self.ranges.size_while_hibernating(range) else { return Ok(()) };
-        let quota_bytes = placed.keyspace.effective_quota(&self.shared.config.machine.limits);
+        let limits = &self.shared.config.machine.limits;
+        let quota_bytes = placed.keyspace.quota_in(&self.catalog(), limits).map_err(state_error)?;
         let matters = bytes > placed.keyspace.effective_range_bytes()
             || is_near_quota(bytes, quota_bytes)
             || placed.range.ends_space_alarm

@@ -79,7 +79,7 @@ impl Sizes {
         let led = self.near_quota.iter().filter(|&(&range, _)| leads(range));
         for (&range, &bytes) in led.take(PROBLEMS_OF_KIND_MAX) {
             let Some(Placed { keyspace, range }) = catalog.placed(range)? else { continue };
-            let quota_bytes = keyspace.effective_quota(limits);
+            let quota_bytes = keyspace.quota_in(catalog, limits)?;
             // Beyond the quota, the problem is a critical one.
             if is_near_quota(bytes, quota_bytes) && range.refusal() != Refusal::OverQuota {
                 let name = &keyspace.name;

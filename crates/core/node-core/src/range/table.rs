@@ -372,7 +372,7 @@ impl<E: Engine> Shard<E> {
         let mut group = Group::new(now, range, machine, replica);
         let sequencer = placed.as_ref().and_then(|placed| placed.range.sequencer());
         if let Some(placed) = &placed {
-            group.handle_records(placed, self.catalog().revision(), &self.shared.config);
+            group.handle_records(placed, &self.catalog(), &self.shared.config)?;
         }
         self.ranges.partitions.insert(partitions_of(range)[0]);
         self.ranges.contents.remove(&range);

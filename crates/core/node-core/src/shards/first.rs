@@ -37,7 +37,8 @@ impl<E: Engine> Shard<E> {
         let control = &mut first.control;
         match input {
             NodeInput::Publish(description) => {
-                control.publish(now, *description).map_err(state_error)?
+                let options = self.shared.config.leader_options();
+                control.publish(now, *description, options).map_err(state_error)?
             }
             NodeInput::VersionStored(is_durable) => {
                 control.version_stored(now, is_durable).map_err(state_error)?
@@ -219,6 +220,8 @@ impl<E: Engine> Shard<E> {
             // The log stores a commit index only with later entries, and the catalog has few. After a restart without a
             // quorum, this node must still know which members exist and have served.
             self.write_soon(SYSTEM_RANGE);
+            // The quota of `default` depends on the records of the nodes.
+            changes.keyspaces.insert(catalog::KeyspaceId::DEFAULT);
         }
         for &id in &changes.keyspaces {
             if let Some(keyspace) = catalog.keyspace(id).map_err(state_error)? {

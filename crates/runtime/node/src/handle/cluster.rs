@@ -121,6 +121,20 @@ impl Handle {
         let _remains_the_goal_of_the_controller = self.wait_briefly(are_chosen).await;
     }
 
+    /// The quota of a keyspace, or 0: see [`catalog::Keyspace::quota_in`]. A node that cannot read its catalog stops, and shows its own
+    /// quota until then.
+    #[must_use]
+    pub fn quota_of(&self, keyspace: &catalog::Keyspace) -> u64 {
+        let shared = keyspace.quota_in(&self.catalog().view(), self.limits());
+        shared.unwrap_or_else(|_| keyspace.effective_quota(self.limits()))
+    }
+
+    /// Why this node cannot use the present files for connections with other members. Reads the files that have changed.
+    #[must_use]
+    pub fn peer_tls_failures(&self) -> Vec<net::tls::ReloadFailure> {
+        self.shared.member.links.tls_failures()
+    }
+
     /// Lets the core store this description of its node in the catalog, and waits until a current catalog contains it.
     ///
     /// # Errors
