@@ -56,12 +56,16 @@ impl Url {
         }
     }
 
-    /// Parses URLs that are separated by commas.
+    /// Parses URLs that are separated by commas. Spaces and empty items do not count.
     ///
     /// # Errors
     /// If the list is empty, or if a URL is invalid.
     pub fn list(text: &str) -> Result<Vec<Self>, UrlError> {
-        text.split(',').map(str::parse).collect()
+        let items: Vec<&str> = text.split(',').filter(|item| !item.trim().is_empty()).collect();
+        if items.is_empty() {
+            return Err(UrlError { url: text.to_owned(), reason: "expected at least one URL" });
+        }
+        items.into_iter().map(str::parse).collect()
     }
 }
 
@@ -145,6 +149,7 @@ mod tests {
         }
         assert_eq!(Url::list("http://a:1,http://b:2").unwrap().len(), 2);
         assert!(Url::list("").is_err());
-        assert!(Url::list("http://a:1,").is_err());
+        assert!(Url::list(" , ").is_err());
+        assert_eq!(Url::list("http://a:1 ,, http://b:2, ").unwrap().len(), 2);
     }
 }

@@ -25,7 +25,7 @@ use std::process::ExitCode;
 use std::sync::OnceLock;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
-use daemon::{Defaults, Settings, select_variables};
+use daemon::{Defaults, Settings, Variables, select_variables};
 
 use commands::Global;
 use commands::auth::{AuthCommand, RoleCommand, UserCommand};
@@ -215,16 +215,54 @@ pub fn main() -> ExitCode {
     }
     let parsed =
         select_variables(commands::inherited::with_fallbacks(command_line())).try_get_matches();
-    let cli = match parsed.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
-        Ok(cli) => cli,
+    let mut matches = match parsed {
+        Ok(matches) => matches,
         Err(error) => return print_usage(&error),
     };
-    exit_code(run(cli))
+    let path: Vec<String> =
+        std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand())
+            .map(|(name, _)| name.to_owned())
+            .collect();
+    match Cli::from_arg_matches_mut(&mut matches) {
+        Ok(cli) => exit_code(check_variables(&path).and_then(|()| run(cli))),
+        Err(error) => print_usage(&error),
+    }
+}
+
+/// Refuses a variable that was meant for the command with this path, and that the command would drop.
+fn check_variables(path: &[impl AsRef<str>]) -> Result<()> {
+    // Most environments have none, and need not build the command line again.
+    let may_be_ours = |name: &str| name.starts_with("QUORATE_") || name.starts_with("ETCDCTL_");
+    if !std::env::vars_os().any(|(name, _)| may_be_ours(&name.to_string_lossy().to_uppercase())) {
+        return Ok(());
+    }
+    let root = Cli::command();
+    read_variables(&root, path).check(&Variables::of_all(&root)).map_err(Exit::bad_args)
+}
+
+/// The variables that the command with this path reads.
+fn read_variables(root: &clap::Command, path: &[impl AsRef<str>]) -> Variables {
+    let mut read = match path.first().map(AsRef::as_ref) {
+        Some("start" | "demo" | "cert" | "version" | "completion" | "manual") => {
+            Variables::default()
+        }
+        _ => Variables::of_options(root).with(["QUORATE_FENCING_TOKEN"]),
+    };
+    let mut command = root;
+    for name in path {
+        let Some(inner) = command.find_subcommand(name.as_ref()) else { break };
+        read = read.and(Variables::of_options(inner));
+        command = inner;
+    }
+    read
 }
 
 fn run_etcd(request: daemon::as_etcd::Request) -> Result<()> {
     match request {
-        daemon::as_etcd::Request::Start(config) => run_node(&config),
+        daemon::as_etcd::Request::Start(config) => {
+            check_variables(&["start"])?;
+            run_node(&config)
+        }
         daemon::as_etcd::Request::Print(text) => print::print_text(&text),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Go programs accept options with one or two hyphens, as `--flag value` or `--flag=value`. If an option is repeated,
 //! the last value counts. Boolean options accept a value only after `=`. With `--config-file`, etcd ignores all other
-//! options and the environment, and so does Quorate.
+//! options and the environment. Quorate applies or refuses them, as under its own name.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -153,6 +153,31 @@ mod tests {
             config.server.api.watch_limits.progress_interval
         );
         assert_eq!(newer.warnings, [""; 0]);
+    }
+
+    /// Talos uses the first of these.
+    #[test]
+    fn the_names_of_etcd_3_5_are_applied() {
+        let config = start(&[
+            "--experimental-compact-hash-check-enabled=true",
+            "--experimental-max-learners=3",
+        ]);
+        assert_eq!(config.node.core.catalog_limits.learners_max, 3);
+        assert_eq!(config.warnings, [""; 0]);
+        let off = start(&["--experimental-compact-hash-check-enabled=false"]);
+        assert_eq!(off.node.core.checks.after_compaction, None);
+    }
+
+    #[test]
+    fn options_beside_a_file_are_applied() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "\u{feff}name: a\nelection-timeout: 2000\n").unwrap();
+        let path = file.path().to_str().unwrap();
+        let beside = ["--root-password-file=pw", "--election-timeout=2s", "-force-new-cluster"];
+        let config = start(&[&["--config-file", path], &beside[..]].concat());
+        assert_eq!(config.node.name, "a");
+        assert_eq!(config.root_password_file, Some("pw".into()));
+        assert!(config.node.force_new_cluster);
     }
 
     #[test]

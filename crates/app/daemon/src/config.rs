@@ -25,12 +25,12 @@ use self::tuning::Tuning;
 use super::auth::{self, JwtFiles};
 use super::discovery::Discovery;
 use super::feature_gates::FeatureGates;
-use super::flags::{Flags, go_bool};
+use super::flags::Flags;
 use super::tls::Security;
 use super::traces::TraceOptions;
 use super::unattended::{self, BackupOptions};
 use super::units::parse_duration;
-use super::{advertise, console, feature_gates, ignored, log};
+use super::{advertise, console, feature_gates, ignored, list, log};
 use crate::error::{DaemonError, Result};
 
 /// The default peer URL.
@@ -179,10 +179,13 @@ impl StartConfig {
     }
 
     fn build(flags: &Flags, defaults: Defaults) -> std::result::Result<Self, String> {
-        let data_dir = flags.data_dir.clone().unwrap_or_else(|| match defaults {
-            Defaults::Quorate => "quorate.data".into(),
-            Defaults::Etcd => format!("{}.etcd", flags.name.as_deref().unwrap_or("default")),
-        });
+        let data_dir = data_dir(flags, defaults);
+        if data_dir.is_empty() {
+            return Err(
+                "--data-dir is empty: omit it for the default, or use . for the current directory"
+                    .into(),
+            );
+        }
         let mut warnings = ignored::warnings(flags)?;
         let tuning = &Tuning::read(&flags.limit)?;
         let listen_peer_urls = urls("listen-peer-urls", &flags.listen_peer_urls, DEFAULT_PEER_URL)?;
@@ -208,7 +211,7 @@ impl StartConfig {
         console::read(flags, &advertise_client_urls, &mut server)?;
         let jwt = auth::read(flags, &mut server.api.auth, &mut node.limits, &mut warnings)?;
 
-        let gates = FeatureGates::parse(flags.feature_gates.as_deref().unwrap_or_default())?;
+        let gates = FeatureGates::read(flags)?;
         warnings.extend(gates.warning());
         let checks = corrupt_check(flags, &gates)?;
         node.core.checks = checks.schedule;
@@ -218,6 +221,7 @@ impl StartConfig {
         let client_tls = Security::for_clients(flags)?;
         let peer_tls = Security::for_peers(flags)?;
         let served = [&server.listen_client_urls[..], &server.consul.listen_urls].concat();
+        super::tls::check_restrictions(flags, &server)?;
         warnings.extend(client_tls.unused("cert-file", &served));
         warnings.extend(peer_tls.unused("peer-cert-file", &listen_peer_urls));
         warnings.extend(super::tls::ignored_suites(flags));
@@ -236,7 +240,7 @@ impl StartConfig {
             client_tls,
             peer_tls,
             jwt,
-            root_password_file: super::tls::file(&flags.root_password_file),
+            root_password_file: unattended::root_password_file(flags)?,
             backups: BackupOptions::read(flags)?,
             audit_log: super::tls::file(&flags.audit_log),
             checks_data_at_start: checks.at_start,
@@ -245,6 +249,13 @@ impl StartConfig {
             warnings,
         })
     }
+}
+
+pub(crate) fn data_dir(flags: &Flags, defaults: Defaults) -> String {
+    flags.data_dir.clone().unwrap_or_else(|| match defaults {
+        Defaults::Quorate => "quorate.data".into(),
+        Defaults::Etcd => format!("{}.etcd", flags.name.as_deref().unwrap_or("default")),
+    })
 }
 
 /// Overwrites a setting if its option is given.
@@ -338,27 +349,28 @@ pub(crate) fn parse_cluster(
     text: &str,
 ) -> std::result::Result<BTreeMap<String, Vec<Url>>, String> {
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
-    for part in text.split(',') {
+    for part in list::items(Some(text)) {
         let (name, url) = part
             .split_once('=')
             .ok_or_else(|| format!("{flag}: {part:?} is not of the form NAME=URL"))?;
         let url = url.parse().map_err(|e| format!("{flag}: {e}"))?;
         members.entry(name.trim().to_owned()).or_default().push(url);
     }
+    if members.is_empty() {
+        return Err(format!("{flag}: {text:?} is not of the form NAME=URL"));
+    }
     Ok(members)
 }
 
-/// etcd has had three options for the check at the start. The feature gate is the newest one.
+/// The option for the check at the start has priority over its feature gate.
 fn corrupt_check(flags: &Flags, gates: &FeatureGates) -> std::result::Result<CorruptCheck, String> {
-    let old = || go_bool(flags.experimental_initial_corrupt_check.as_deref()?).ok();
     let interval =
-        flags.corrupt_check_time.as_ref().or(flags.experimental_corrupt_check_time.as_ref());
-    let interval = interval.map_or(Ok(CORRUPT_CHECK_INTERVAL), |time| parse_duration(time));
+        flags.corrupt_check_time.as_deref().map_or(Ok(CORRUPT_CHECK_INTERVAL), parse_duration);
     let interval = interval.map_err(|e| format!("--corrupt-check-time: {e}"))?;
     let pause = flags.compact_hash_check_time.as_deref();
     let pause = time_or_default("compact-hash-check-time", pause, COMPACT_HASH_CHECK_PAUSE)?;
     Ok(CorruptCheck {
-        at_start: flags.initial_corrupt_check.or_else(old).unwrap_or(gates.initial_corrupt_check),
+        at_start: flags.initial_corrupt_check.unwrap_or(gates.initial_corrupt_check),
         schedule: node::CheckSchedule {
             interval: Some(interval).filter(|interval| !interval.is_zero()),
             after_compaction: gates.compact_hash_check.then_some(pause),
@@ -380,23 +392,21 @@ fn logging(flags: &Flags, tuning: &Tuning) -> std::result::Result<Logging, Strin
     let level = flags.log_level.as_deref().unwrap_or("info");
     let level = match level.to_lowercase().as_str() {
         "debug" => LogLevel::Debug,
-        "info" => LogLevel::Info,
-        "warn" => LogLevel::Warn,
+        "info" | "" => LogLevel::Info,
+        "warn" | "warning" => LogLevel::Warn,
         "error" | "dpanic" | "panic" | "fatal" => LogLevel::Error,
         _ => return Err(format!("unknown log level {level:?}: use debug, info, warn or error")),
     };
-    let outputs = match flags.log_outputs.as_deref() {
-        None | Some("") => vec![LogOutput::Stderr],
-        Some(text) => text
-            .split(',')
-            .map(|output| match output.trim() {
-                "default" | "stderr" => LogOutput::Stderr,
-                "stdout" => LogOutput::Stdout,
-                "systemd/journal" => LogOutput::Journal,
-                path => LogOutput::File(path.into()),
-            })
-            .collect(),
+    let output = |name| match name {
+        "default" | "stderr" => LogOutput::Stderr,
+        "stdout" => LogOutput::Stdout,
+        "systemd/journal" => LogOutput::Journal,
+        path => LogOutput::File(PathBuf::from(path)),
     };
+    let mut outputs: Vec<_> = list::items(flags.log_outputs.as_deref()).map(output).collect();
+    if outputs.is_empty() {
+        outputs.push(LogOutput::Stderr);
+    }
     let json = match flags.log_format.as_deref().unwrap_or("json") {
         "json" | "" => true,
         "console" => false,
@@ -480,6 +490,63 @@ mod tests {
         let twice = some("a=http://h:1,b=http://h:1");
         assert!(error("a", "http://h:1", twice).contains("both"));
         assert!(error("a", "http://h:1", some("a")).contains("not of the form NAME=URL"));
+    }
+
+    #[test]
+    fn spaces_and_empty_items_do_not_count_in_any_list() {
+        let config = |form: fn(&str) -> String| {
+            let list = |items: &str| Some(form(items));
+            let flags = Flags {
+                listen_client_urls: list("https://127.0.0.1:1,http://127.0.0.1:2"),
+                advertise_client_urls: list("https://h:1"),
+                listen_client_http_urls: list("http://127.0.0.1:3"),
+                listen_peer_urls: list("https://127.0.0.1:4"),
+                initial_advertise_peer_urls: list("https://h:4"),
+                listen_metrics_urls: list("http://127.0.0.1:5"),
+                listen_consul_urls: list("http://127.0.0.1:6"),
+                listen_dns: list("127.0.0.1:7"),
+                initial_cluster: list("default=https://h:4,b=https://i:4"),
+                locality: list("region=eu,zone=b"),
+                cors: list("http://a,http://b"),
+                host_whitelist: list("a,b"),
+                feature_gates: list("InitialCorruptCheck=true"),
+                log_outputs: list("stderr,stdout"),
+                auth_token: list("jwt,sign-method=RS256,priv-key=k"),
+                cipher_suites: list("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"),
+                client_cert_allowed_hostname: list("a,b"),
+                peer_cert_allowed_cn: list("a,b"),
+                auto_tls: Some(true),
+                peer_auto_tls: Some(true),
+                trusted_ca_file: some("ca"),
+                peer_trusted_ca_file: some("ca"),
+                memory_bytes: Some(1 << 30),
+                ..Flags::default()
+            };
+            format!("{:?}", StartConfig::build(&flags, Defaults::Quorate).unwrap())
+        };
+        assert_eq!(
+            config(|list| format!(" {}, ", list.replace(',', " ,, "))),
+            config(str::to_owned)
+        );
+    }
+
+    #[test]
+    fn an_option_that_would_not_protect_the_node_is_refused() {
+        let refusal = |change: fn(&mut Flags)| start(change).unwrap_err();
+        assert!(refusal(|flags| flags.client_cert_auth = Some(true)).contains("https"));
+        assert!(refusal(|flags| flags.root_password_file = some("")).contains("empty"));
+        assert!(refusal(|flags| flags.data_dir = some("")).contains("empty"));
+        assert!(refusal(|flags| flags.auth_token = some("jwt,tll=1m")).contains("tll"));
+        assert!(refusal(|flags| flags.auth_token = some("simple,ttl=1m")).contains("ttl"));
+        assert!(refusal(|flags| flags.bcrypt_cost = Some(32)).contains("--bcrypt-cost"));
+        assert!(refusal(|flags| flags.dead_after = some("300ns")).contains("--dead-after"));
+        assert!(refusal(|flags| flags.peer_cert_allowed_cn = some(",")).contains("names nothing"));
+        let unchecked = refusal(|flags| {
+            flags.listen_client_urls = some("https://127.0.0.1:1");
+            flags.auto_tls = Some(true);
+            flags.client_crl_file = some("crl");
+        });
+        assert!(unchecked.contains("--client-crl-file") && unchecked.contains("--trusted-ca-file"));
     }
 
     #[test]
@@ -612,6 +679,8 @@ mod tests {
         assert_eq!(config.server.api.snapshot_dir, PathBuf::from("quorate.data/snapshots"));
         let elsewhere = start(|flags| flags.snapshot_dir = some("/big")).unwrap();
         assert_eq!(elsewhere.server.api.snapshot_dir, PathBuf::from("/big/quorate-snapshots"));
+        let warning = start(|flags| flags.log_level = some("warning")).unwrap();
+        assert_eq!(warning.logging.level, LogLevel::Warn);
         assert!(start(|flags| flags.log_level = some("loud")).is_err());
         let rotated = |outputs: &str, settings: &str| {
             start(|flags| {

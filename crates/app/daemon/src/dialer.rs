@@ -1,6 +1,5 @@
 //! Connects a node to the source of a keyspace, with the gRPC of the crate `client`.
 
-use std::io::Read as _;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,7 +22,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 const STREAM_QUEUE_MAX: usize = 1;
 
 /// bcrypt uses 72 bytes. A longer file is no password, and must not leave the node.
-const PASSWORD_FILE_BYTES_MAX: u16 = 256;
+const PASSWORD_FILE_BYTES_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(crate) struct RealDialer;
@@ -92,12 +91,10 @@ impl Dialer for RealDialer {
 
     fn password(&self, source: &Source) -> Result<String, CallError> {
         let path = &source.password_file;
-        let mut text = String::new();
-        std::fs::File::open(regular_file(path)?.unwrap_or_default())
-            .and_then(|file| file.take(PASSWORD_FILE_BYTES_MAX.into()).read_to_string(&mut text))
+        let text = text::file::read(regular_file(path)?.unwrap_or_default())
             .map_err(|error| not_sent(format!("cannot read {path}: {error}")))?;
-        match text.lines().collect::<Vec<_>>()[..] {
-            [password] if text.len() < PASSWORD_FILE_BYTES_MAX.into() => Ok(password.to_owned()),
+        match text.trim_end_matches(['\r', '\n']).lines().collect::<Vec<_>>()[..] {
+            [password] if text.len() < PASSWORD_FILE_BYTES_MAX => Ok(password.to_owned()),
             _ => Err(not_sent(format!("{path} must contain one line with a password"))),
         }
     }

@@ -167,7 +167,7 @@ impl Registry {
         };
         Ok(Self {
             token,
-            endpoints: endpoints.split(',').map(|endpoint| endpoint.trim().to_owned()).collect(),
+            endpoints: crate::list::items(Some(endpoints)).map(str::to_owned).collect(),
             tls: is_secure.then_some(settings),
             user: user(flags)?,
             connect_timeout: time("discovery-dial-timeout", &flags.discovery_dial_timeout, 2)?,

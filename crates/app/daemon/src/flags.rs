@@ -13,6 +13,41 @@ pub fn go_bool(text: &str) -> Result<bool, String> {
     }
 }
 
+/// The beginning of the former names.
+pub(crate) const FORMER_PREFIX: &str = "experimental-";
+
+/// The names that options had up to etcd 3.6. They still work on the command line, as variables and in the file.
+const FORMER_NAMES: [&str; 21] = [
+    "experimental-backend-bbolt-freelist-type",
+    "experimental-bootstrap-defrag-threshold-megabytes",
+    "experimental-compact-hash-check-time",
+    "experimental-compaction-batch-limit",
+    "experimental-compaction-sleep-interval",
+    "experimental-corrupt-check-time",
+    "experimental-distributed-tracing-address",
+    "experimental-distributed-tracing-instance-id",
+    "experimental-distributed-tracing-sampling-rate",
+    "experimental-distributed-tracing-service-name",
+    "experimental-downgrade-check-time",
+    "experimental-enable-distributed-tracing",
+    "experimental-initial-corrupt-check",
+    "experimental-max-learners",
+    "experimental-memory-mlock",
+    "experimental-peer-skip-client-san-verification",
+    "experimental-snapshot-catch-up-entries",
+    "experimental-snapshot-catchup-entries",
+    "experimental-warning-apply-duration",
+    "experimental-warning-unary-request-duration",
+    "experimental-watch-progress-notify-interval",
+];
+
+fn former_names(flag: &'static str) -> impl Iterator<Item = &'static str> {
+    let letters = |name: &'static str| name.bytes().filter(|&byte| byte != b'-');
+    FORMER_NAMES
+        .into_iter()
+        .filter(move |name| letters(&name[FORMER_PREFIX.len()..]).eq(letters(flag)))
+}
+
 /// The kinds of options. Each needs only one call in the derived code: without optimization, every call there has its own copy of an
 /// argument on the stack, and a thread has only 2 MiB.
 trait OptionKinds {
@@ -24,7 +59,7 @@ trait OptionKinds {
 
 impl OptionKinds for clap::Arg {
     fn text(self, flag: &'static str, variable: &'static str, value: &'static str) -> Self {
-        self.long(flag).env(variable).value_name(value).hide_env(true)
+        self.long(flag).aliases(former_names(flag)).env(variable).value_name(value).hide_env(true)
     }
 
     fn number(self, flag: &'static str, variable: &'static str) -> Self {
@@ -39,7 +74,7 @@ impl OptionKinds for clap::Arg {
     }
 
     fn unused(self, flag: &'static str, variable: &'static str) -> Self {
-        self.long(flag).env(variable).hide(true).num_args(0..=1).default_missing_value("true")
+        self.text(flag, variable, "VALUE").hide(true).num_args(0..=1).default_missing_value("true")
     }
 }
 
@@ -84,12 +119,21 @@ macro_rules! flags {
                     .collect()
             }
 
-            /// The environment variables of all options.
-            pub(crate) const VARIABLES: &[&str] = &[
-                $($text_env,)* $($number_env,)* $($amount_env,)* $($switch_env,)* $($unused_env,)*
-            ];
+            /// The options without an effect of their own.
+            const UNUSED: &[&str] = &[$($unused_flag,)*];
         }
     };
+}
+
+impl Flags {
+    /// Whether neither safety nor results depend on the value of an option.
+    pub(crate) fn is_harmless(option: &str) -> bool {
+        let may_be_refused = matches!(option, "proxy" | "discovery")
+            || crate::feature_gates::of_former_option(option).is_some();
+        (Self::UNUSED.contains(&option) && !may_be_refused)
+            || option.starts_with("log-")
+            || matches!(option, "enable-log-rotation" | "snapshot-count")
+    }
 }
 
 flags! {
@@ -218,7 +262,7 @@ flags! {
             /// Hosts that may appear in the Host header of a request without TLS; * for all [default: *]
             host_whitelist: "host-whitelist" "ETCD_HOST_WHITELIST" "HOST,...";
             /// Features to switch on or off, with the names of etcd. Only InitialCorruptCheck and CompactHashCheck have
-            /// an effect: see --initial-corrupt-check and --compact-hash-check-time
+            /// an effect: see --initial-corrupt-check and --compact-hash-check-time. LeaseCheckpoint is refused
             feature_gates: "feature-gates" "ETCD_FEATURE_GATES" "NAME=BOOL,...";
             /// Minimum level of log messages: debug, info, warn or error [default: info]
             log_level: "log-level" "ETCD_LOG_LEVEL" "LEVEL";
@@ -258,6 +302,8 @@ flags! {
             trusted_ca_file: "trusted-ca-file" "ETCD_TRUSTED_CA_FILE" "FILE";
             /// Revoked certificates of clients (CRL)
             client_crl_file: "client-crl-file" "ETCD_CLIENT_CRL_FILE" "FILE";
+            /// Accept only clients whose certificate has one of these common names
+            client_cert_allowed_cn: "client-cert-allowed-cn" "QUORATE_CLIENT_CERT_ALLOWED_CN" "NAME,...";
             /// Accept only clients whose certificate is valid for one of these hosts
             client_cert_allowed_hostname: "client-cert-allowed-hostname" "ETCD_CLIENT_CERT_ALLOWED_HOSTNAME" "HOST,...";
             /// Certificate that this member presents to other members (PEM)
@@ -303,7 +349,7 @@ flags! {
             /// Maximum number of learners in the cluster [default: 1]
             max_learners: "max-learners" "ETCD_MAX_LEARNERS" u32;
             /// Number of changes per step of a compaction [default: 8192]
-            compaction_batch_limit: "compaction-batch-limit" "ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT" u64;
+            compaction_batch_limit: "compaction-batch-limit" "ETCD_COMPACTION_BATCH_LIMIT" u64;
             /// Maximum number of watches of one keyspace on this node [default: 1000000]
             max_keyspace_watches: "max-keyspace-watches" "QUORATE_MAX_KEYSPACE_WATCHES" u64;
             /// Maximum number of streams of one keyspace on this node, such as watch and keep-alive streams, including the calls
@@ -337,7 +383,8 @@ flags! {
             election_timeout: "election-timeout" "ETCD_ELECTION_TIMEOUT" "TIME" u64 = parse_milliseconds;
             /// Time after which an unused simple token expires. A number means seconds [default: 5m]
             auth_token_ttl: "auth-token-ttl" "ETCD_AUTH_TOKEN_TTL" "TIME" u64 = parse_seconds;
-            /// Size of the keyspace default from which writes are rejected; 0 or less for no limit [default: 0]
+            /// Size of the keyspace default from which writes are rejected; 0 or less for no limit. The smallest limit of all nodes
+            /// applies [default: 0]
             quota_backend_bytes: "quota-backend-bytes" "ETCD_QUOTA_BACKEND_BYTES" "SIZE" i64 = parse_signed_size;
             /// Maximum size of a request, up to 15MiB [default: 1.5MiB]
             max_request_bytes: "max-request-bytes" "ETCD_MAX_REQUEST_BYTES" "SIZE" u64 = parse_size;
@@ -398,6 +445,7 @@ flags! {
         }
         unused {
             logger: "logger" "ETCD_LOGGER";
+            discovery: "discovery" "ETCD_DISCOVERY";
             discovery_fallback: "discovery-fallback" "ETCD_DISCOVERY_FALLBACK";
             max_snapshots: "max-snapshots" "ETCD_MAX_SNAPSHOTS";
             max_wals: "max-wals" "ETCD_MAX_WALS";
@@ -419,10 +467,12 @@ flags! {
             socket_reuse_address: "socket-reuse-address" "ETCD_SOCKET_REUSE_ADDRESS";
             initial_election_tick_advance: "initial-election-tick-advance" "ETCD_INITIAL_ELECTION_TICK_ADVANCE";
             unsafe_no_fsync: "unsafe-no-fsync" "ETCD_UNSAFE_NO_FSYNC";
-            experimental_corrupt_check_time: "experimental-corrupt-check-time" "ETCD_EXPERIMENTAL_CORRUPT_CHECK_TIME";
-            experimental_initial_corrupt_check: "experimental-initial-corrupt-check" "ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK";
-            experimental_watch_progress_notify_interval: "experimental-watch-progress-notify-interval" "ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL";
-            experimental_snapshot_catchup_entries: "experimental-snapshot-catchup-entries" "ETCD_EXPERIMENTAL_SNAPSHOT_CATCHUP_ENTRIES";
+            compact_hash_check: "experimental-compact-hash-check-enabled" "ETCD_EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED";
+            lease_checkpoint: "experimental-enable-lease-checkpoint" "ETCD_EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT";
+            lease_checkpoint_persist: "experimental-enable-lease-checkpoint-persist" "ETCD_EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT_PERSIST";
+            stop_grpc_on_defrag: "experimental-stop-grpc-service-on-defrag" "ETCD_EXPERIMENTAL_STOP_GRPC_SERVICE_ON_DEFRAG";
+            txn_shared_buffer: "experimental-txn-mode-write-with-shared-buffer" "ETCD_EXPERIMENTAL_TXN_MODE_WRITE_WITH_SHARED_BUFFER";
+            wait_cluster_ready_timeout: "experimental-wait-cluster-ready-timeout" "ETCD_EXPERIMENTAL_WAIT_CLUSTER_READY_TIMEOUT";
         }
     }
 }

@@ -89,13 +89,14 @@ pub fn etcd_command_line_samples() -> Vec<Vec<u8>> {
 #[must_use]
 pub fn etcd_config_file(data: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(data) else { return false };
-    let flags = match crate::file::read(text) {
-        Ok((flags, _)) => flags,
-        Err(why) => {
-            assert!(!why.is_empty(), "an error has a message");
-            return false;
-        }
-    };
+    let flags =
+        match crate::file::read(text).and_then(|(settings, _)| crate::file::parse(&settings)) {
+            Ok(flags) => flags,
+            Err(why) => {
+                assert!(!why.is_empty(), "an error has a message");
+                return false;
+            }
+        };
     let Ok(config) = StartConfig::new(&flags, Defaults::Etcd) else { return false };
     check(&config);
     true

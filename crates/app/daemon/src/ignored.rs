@@ -1,33 +1,27 @@
 //! Options of etcd that have no effect in Quorate.
 
+use super::feature_gates;
 use super::flags::Flags;
-
-/// Options that Quorate also supports with their former names, from when they were experimental in etcd.
-const SUPPORTED_FORMER_NAMES: [&str; 4] = [
-    "experimental-corrupt-check-time",
-    "experimental-initial-corrupt-check",
-    "experimental-snapshot-catchup-entries",
-    "experimental-watch-progress-notify-interval",
-];
 
 /// Returns a warning for each given option that has no effect.
 ///
 /// # Errors
-/// If an option is invalid, or if it is not safe to ignore it.
+/// If it is not safe to ignore an option.
 pub(crate) fn warnings(flags: &Flags) -> Result<Vec<String>, String> {
-    let ignored = flags.ignored_options().into_iter();
-    let ignored = ignored.filter(|(flag, _)| !SUPPORTED_FORMER_NAMES.contains(flag));
-    let warnings: Vec<String> = ignored
-        .map(|(flag, value)| {
-            format!("--{flag}={value} is ignored, because Quorate has no such setting")
-        })
-        .collect();
-    match flags.proxy.as_deref() {
-        None | Some("off" | "") => Ok(warnings),
-        Some(other) => {
-            Err(format!("--proxy={other}: Quorate has no proxy mode, remove this option"))
-        }
+    if let Some(mode) = flags.proxy.as_deref().filter(|mode| !matches!(*mode, "off" | "")) {
+        return Err(format!("--proxy={mode}: Quorate has no proxy mode, remove this option"));
     }
+    // Without it, each member would begin a cluster of its own.
+    if flags.discovery.as_deref().is_some_and(|url| !url.is_empty()) {
+        return Err("--discovery: Quorate has no discovery of version 2. Use --initial-cluster, \
+                    --discovery-srv or --discovery-token"
+            .to_owned());
+    }
+    let ignored = flags.ignored_options().into_iter();
+    let ignored = ignored.filter(|(flag, _)| feature_gates::of_former_option(flag).is_none());
+    let warning =
+        |(flag, value)| format!("--{flag}={value} is ignored, because Quorate has no such setting");
+    Ok(ignored.map(warning).collect())
 }
 
 #[cfg(test)]
@@ -45,5 +39,6 @@ mod tests {
         let logger = found(|flags| flags.logger = Some("zap".into())).unwrap();
         assert_eq!(logger, ["--logger=zap is ignored, because Quorate has no such setting"]);
         assert!(found(|flags| flags.proxy = Some("on".into())).is_err());
+        assert!(found(|flags| flags.discovery = Some("https://d.example/1".into())).is_err());
     }
 }

@@ -7,6 +7,7 @@ mod advertise;
 mod advice;
 pub mod as_etcd;
 mod auth;
+mod beside;
 mod config;
 mod console;
 mod corrupt_check;
@@ -21,11 +22,13 @@ mod flags;
 #[doc(hidden)]
 pub mod fuzzing;
 mod ignored;
+mod list;
 mod log;
 mod restore_wait;
 mod run;
 mod settings;
 mod signals;
+mod spelling;
 mod systemd;
 mod tls;
 mod traces;
@@ -42,7 +45,7 @@ pub use files::create_secret;
 pub use flags::{Flags, go_bool};
 pub use run::{full_node_config, node_config};
 pub use settings::Settings;
-pub use variables::{own_variable, select_variables};
+pub use variables::{Variables, own_variable, select_variables};
 
 /// The warning after the start of a new timeline. That changes the key for simple tokens, but not a JWT key, whose files belong to the
 /// operator.

@@ -9,6 +9,7 @@ use net::tls::{
 };
 
 use super::flags::Flags;
+use super::list;
 use crate::error::{DaemonError, Result};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -28,6 +29,8 @@ pub(crate) enum Security {
 struct Group<'a> {
     /// The beginning of the names of the options for files.
     prefix: &'static str,
+    /// The first word of the options for revoked and allowed certificates.
+    side: &'static str,
     cert_file: &'a Option<String>,
     key_file: &'a Option<String>,
     client_cert_file: &'a Option<String>,
@@ -43,38 +46,12 @@ struct Group<'a> {
 impl Security {
     /// Reads the options for connections with clients.
     pub(crate) fn for_clients(flags: &Flags) -> std::result::Result<Self, String> {
-        let group = Group {
-            prefix: "",
-            cert_file: &flags.cert_file,
-            key_file: &flags.key_file,
-            client_cert_file: &flags.client_cert_file,
-            client_key_file: &flags.client_key_file,
-            trusted_ca_file: &flags.trusted_ca_file,
-            crl_file: &flags.client_crl_file,
-            common_names: &None,
-            host_names: &flags.client_cert_allowed_hostname,
-            cert_auth: flags.client_cert_auth,
-            automatic: flags.auto_tls,
-        };
-        group.read(flags)
+        Group::for_clients(flags).read(flags)
     }
 
     /// Reads the options for connections with other nodes.
     pub(crate) fn for_peers(flags: &Flags) -> std::result::Result<Self, String> {
-        let group = Group {
-            prefix: "peer-",
-            cert_file: &flags.peer_cert_file,
-            key_file: &flags.peer_key_file,
-            client_cert_file: &flags.peer_client_cert_file,
-            client_key_file: &flags.peer_client_key_file,
-            trusted_ca_file: &flags.peer_trusted_ca_file,
-            crl_file: &flags.peer_crl_file,
-            common_names: &flags.peer_cert_allowed_cn,
-            host_names: &flags.peer_cert_allowed_hostname,
-            cert_auth: flags.peer_client_cert_auth,
-            automatic: flags.peer_auto_tls,
-        };
-        group.read(flags)
+        Group::for_peers(flags).read(flags)
     }
 
     /// Changes how this node checks the identity of others, if it checks it at all.
@@ -109,7 +86,77 @@ impl Security {
     }
 }
 
-impl Group<'_> {
+impl<'a> Group<'a> {
+    fn for_clients(flags: &'a Flags) -> Self {
+        Self {
+            prefix: "",
+            side: "client",
+            cert_file: &flags.cert_file,
+            key_file: &flags.key_file,
+            client_cert_file: &flags.client_cert_file,
+            client_key_file: &flags.client_key_file,
+            trusted_ca_file: &flags.trusted_ca_file,
+            crl_file: &flags.client_crl_file,
+            common_names: &flags.client_cert_allowed_cn,
+            host_names: &flags.client_cert_allowed_hostname,
+            cert_auth: flags.client_cert_auth,
+            automatic: flags.auto_tls,
+        }
+    }
+
+    fn for_peers(flags: &'a Flags) -> Self {
+        Self {
+            prefix: "peer-",
+            side: "peer",
+            cert_file: &flags.peer_cert_file,
+            key_file: &flags.peer_key_file,
+            client_cert_file: &flags.peer_client_cert_file,
+            client_key_file: &flags.peer_client_key_file,
+            trusted_ca_file: &flags.peer_trusted_ca_file,
+            crl_file: &flags.peer_crl_file,
+            common_names: &flags.peer_cert_allowed_cn,
+            host_names: &flags.peer_cert_allowed_hostname,
+            cert_auth: flags.peer_client_cert_auth,
+            automatic: flags.peer_auto_tls,
+        }
+    }
+
+    /// The option that requires certificates from the other end, if one is given.
+    fn requirement(&self) -> Option<String> {
+        let prefix = self.prefix;
+        if self.cert_auth == Some(true) {
+            return Some(format!("--{prefix}client-cert-auth"));
+        }
+        file(self.trusted_ca_file).map(|_| format!("--{prefix}trusted-ca-file"))
+    }
+
+    /// An option that refuses some of these certificates, if one is given.
+    fn filter(&self) -> std::result::Result<Option<String>, String> {
+        let side = self.side;
+        let mut found = file(self.crl_file).map(|_| format!("--{side}-crl-file"));
+        for (name, given) in [("cn", self.common_names), ("hostname", self.host_names)] {
+            if given.as_deref().is_some_and(|text| !text.is_empty()) {
+                let option = format!("--{side}-cert-allowed-{name}");
+                if names(given).is_empty() {
+                    return Err(format!("{option} names nothing, so it would allow everyone"));
+                }
+                found = Some(option);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Refuses a filter for certificates that nobody has to present.
+    fn check_filter(&self) -> std::result::Result<(), String> {
+        match (self.filter()?, self.requirement()) {
+            (Some(option), None) => Err(format!(
+                "{option} would refuse nobody, because no certificate is required. Add --{}trusted-ca-file, or remove it",
+                self.prefix
+            )),
+            _ => Ok(()),
+        }
+    }
+
     fn read(&self, flags: &Flags) -> std::result::Result<Security, String> {
         let prefix = self.prefix;
         let identity = identity(prefix, self.cert_file, self.key_file)?;
@@ -132,8 +179,9 @@ impl Group<'_> {
         };
         let Allowed { common_names, host_names } = &settings.allowed;
         if !common_names.is_empty() && !host_names.is_empty() {
+            let side = self.side;
             return Err(format!(
-                "--{prefix}cert-allowed-cn and --{prefix}cert-allowed-hostname exclude each other"
+                "--{side}-cert-allowed-cn and --{side}-cert-allowed-hostname exclude each other"
             ));
         }
         if settings.identity.is_some() {
@@ -147,13 +195,38 @@ impl Group<'_> {
     }
 }
 
+/// Refuses the options that restrict who may connect, if no listener would apply them. etcd only warns, and then serves everyone.
+///
+/// A node may have the files for peers before its peer URLs use them, because that is a step of switching a cluster to TLS. It warns
+/// about open peer URLs at each start.
+pub(crate) fn check_restrictions(
+    flags: &Flags,
+    server: &server::ServerConfig,
+) -> std::result::Result<(), String> {
+    let clients = Group::for_clients(flags);
+    let client_urls = [
+        &server.listen_client_urls,
+        &server.listen_http_urls,
+        &server.listen_metrics_urls,
+        &server.consul.listen_urls,
+    ];
+    if let Some(option) = clients.requirement().or(clients.filter()?)
+        && !client_urls.into_iter().flatten().any(|url| url.tls)
+    {
+        return Err(format!(
+            "{option} would refuse nobody, because no URL for clients uses TLS. Use https in --listen-client-urls, or remove it"
+        ));
+    }
+    clients.check_filter()?;
+    Group::for_peers(flags).check_filter()
+}
+
 pub(crate) fn file(given: &Option<String>) -> Option<PathBuf> {
     given.as_deref().filter(|file| !file.is_empty()).map(PathBuf::from)
 }
 
 fn names(given: &Option<String>) -> Vec<String> {
-    let all = given.as_deref().unwrap_or("").split(',').map(str::trim);
-    all.filter(|name| !name.is_empty()).map(str::to_owned).collect()
+    list::items(given.as_deref()).map(str::to_owned).collect()
 }
 
 pub(crate) fn identity(

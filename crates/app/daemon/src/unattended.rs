@@ -1,7 +1,7 @@
 //! The options with which nodes need no command of an operator: the node set, the password of `root`, and the target of backups.
 
 use std::cell::{Cell, RefCell};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use admin::setup;
@@ -9,6 +9,7 @@ use node::retry::{self, Backoff};
 use node::{Handle, NodeSet, Problem, ProblemKind};
 use proto::quorate::v1::{BackupLocation, BackupPolicy};
 use server::{Sockets, WaitingServer};
+use text::shell;
 
 use crate::error::{DaemonError, Result};
 use crate::{Flags, StartConfig};
@@ -22,13 +23,15 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) const STARTING: &str = "this node is starting";
 
-/// Reads a file, without the line break at its end.
 fn secret(flag: &str, path: &Path) -> std::result::Result<String, String> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| format!("--{flag} {}: {error}", path.display()))?;
-    match text.trim_end_matches(['\r', '\n']) {
-        "" => Err(format!("--{flag} {}: the file is empty", path.display())),
-        secret => Ok(secret.to_owned()),
+    text::file::secret(path).map_err(|error| format!("--{flag} {}: {error}", path.display()))
+}
+
+/// An empty path is an error, because it comes from a script whose variable is not set, and the node would serve without a password.
+pub(crate) fn root_password_file(flags: &Flags) -> std::result::Result<Option<PathBuf>, String> {
+    match flags.root_password_file.as_deref() {
+        Some("") => Err("--root-password-file is empty: name a file, or omit it".to_owned()),
+        given => Ok(given.map(PathBuf::from)),
     }
 }
 
@@ -173,14 +176,10 @@ impl BackupOptions {
     /// The words with which a command in a shell names this target.
     pub(crate) fn arguments(&self) -> String {
         let BackupLocation { url, credentials_file, key_file, .. } = &self.location;
-        let quoted = |word: &str| {
-            let is_plain = word.chars().all(|one| one.is_alphanumeric() || "/:._-".contains(one));
-            if is_plain { word.to_owned() } else { format!("'{word}'") }
-        };
         let files = [("credentials", credentials_file), ("encryption-key", key_file)];
         let given = files.into_iter().filter(|(_, file)| !file.is_empty());
-        given.fold(quoted(url), |words, (option, file)| {
-            format!("{words} --{option} {}", quoted(file))
+        given.fold(shell::word(url), |words, (option, file)| {
+            format!("{words} --{option} {}", shell::path(file))
         })
     }
 

@@ -137,7 +137,9 @@ fn the_reference_of_commands_is_current() {
 fn the_reference_of_node_options_is_current() {
     let mut page = String::from(
         "# Options of a node\n\nThese are the options of `quorate start`, and the keys of its `--config-file`. An option has priority over our \
-         variable, and that over the one of etcd.\nA `SIZE` is a number of bytes with an optional unit, such as `500MB` or `1.5GiB`. A `TIME` \
+         variable, and that over the one of etcd. A node refuses a variable or a key that resembles an option.\nBeside a file, options and our \
+         variables add to it. One that contradicts the file is refused, and so is a variable of etcd that the file does not repeat. The options \
+         for the log replace those of the file.\nA `SIZE` is a number of bytes with an optional unit, such as `500MB` or `1.5GiB`. A `TIME` \
          looks like `250ms`, `1m30s` or `7d`.\n",
     );
     let root = built();

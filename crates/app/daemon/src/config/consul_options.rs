@@ -7,10 +7,7 @@ use server::ConsulConfig;
 use super::server_options::optional_urls;
 use super::tuning::Tuning;
 use crate::flags::Flags;
-
-fn items(list: &Option<String>) -> impl Iterator<Item = &str> {
-    list.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|item| !item.is_empty())
-}
+use crate::list;
 
 /// Reads the options for service discovery. `client_bytes` is the memory for clients, which lowers some defaults on a small node.
 pub(super) fn read(
@@ -21,7 +18,9 @@ pub(super) fn read(
 ) -> Result<ConsulConfig, String> {
     let mut config = ConsulConfig {
         listen_urls: optional_urls("listen-consul-urls", &flags.listen_consul_urls)?,
-        listen_dns: items(&flags.listen_dns).map(dns_address).collect::<Result<_, _>>()?,
+        listen_dns: list::items(flags.listen_dns.as_deref())
+            .map(dns_address)
+            .collect::<Result<_, _>>()?,
         truncates_dns: flags.dns_truncate.unwrap_or(false),
         ..ConsulConfig::default()
     };

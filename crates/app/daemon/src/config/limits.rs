@@ -35,7 +35,7 @@ pub(super) fn read_for_node(
     // The same as for a read.
     node.limits.response_bytes_max = node.memory.client_bytes / 8 * 3;
     node.core.reads = reads(flags)?;
-    set(&mut node.snapshot_catchup_entries, catchup_entries(flags)?);
+    set(&mut node.snapshot_catchup_entries, flags.snapshot_catchup_entries);
     set(&mut node.requests_in_flight_max, tuning.pending_requests_max);
     set(&mut node.core.control.background_percent, flags.background_percent);
     set(&mut node.core.move_bytes_per_s, flags.move_bytes_per_second);
@@ -192,14 +192,4 @@ fn memory(flags: &Flags) -> Result<node::Memory, String> {
         memory.client_bytes = at_least("client-memory-bytes", bytes, CLIENT_BYTES_MIN)?;
     }
     Ok(memory)
-}
-
-fn catchup_entries(flags: &Flags) -> Result<Option<u64>, String> {
-    match (flags.snapshot_catchup_entries, &flags.experimental_snapshot_catchup_entries) {
-        (Some(entries), _) => Ok(Some(entries)),
-        (None, Some(text)) => text.parse().map(Some).map_err(|_| {
-            format!("--experimental-snapshot-catchup-entries: {text:?} is not a number")
-        }),
-        (None, None) => Ok(None),
-    }
 }

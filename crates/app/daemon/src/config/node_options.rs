@@ -10,6 +10,7 @@ use node::{AutoCompaction, ClockErrorSource, InitialState};
 use super::tuning::Tuning;
 use super::{limits, set};
 use crate::flags::Flags;
+use crate::list;
 use crate::units::parse_duration;
 
 /// The election timeout must be at least this many heartbeat intervals.
@@ -57,10 +58,10 @@ pub(super) fn read(
     node.core.request_timeout = Duration::from_secs(5) + 2 * node.election_timeout;
     node.limits.lease_extension = node.election_timeout;
 
-    if let Some(time) = &flags.dead_after {
-        node.core.control.dead_after =
-            parse_duration(time).map_err(|problem| format!("--dead-after: {problem}"))?;
-    }
+    set(
+        &mut node.core.control.dead_after,
+        flags.dead_after.as_deref().map(dead_after).transpose()?,
+    );
     set(&mut node.clock_error, flags.clock_error.as_deref().map(clock_error).transpose()?);
     if let Some(count) = flags.core_threads {
         node.core.shards = node::ShardCount::new(count.into())
@@ -73,13 +74,9 @@ pub(super) fn read(
 
 /// Where the node is, from the widest tier to the narrowest.
 pub(super) fn locality(flags: &Flags) -> Result<Vec<String>, String> {
-    let locality: Vec<String> = parts(&flags.locality).map(str::to_owned).collect();
+    let locality: Vec<String> = list::items(flags.locality.as_deref()).map(str::to_owned).collect();
     placement::check_locality(&locality).map_err(|problem| format!("--locality: {problem}"))?;
     Ok(locality)
-}
-
-fn parts(list: &Option<String>) -> impl Iterator<Item = &str> {
-    list.as_deref().unwrap_or_default().split(',').map(str::trim).filter(|part| !part.is_empty())
 }
 
 /// A URL without its scheme.
@@ -93,8 +90,12 @@ fn join_urls(flags: &Flags, own: &[Url]) -> Result<Vec<String>, String> {
     let url = |part: &str| {
         if part.contains("://") { part.parse() } else { format!("{scheme}://{part}").parse() }
     };
-    let join_urls: Result<Vec<Url>, _> = parts(&flags.join).map(url).collect();
+    let join_urls: Result<Vec<Url>, _> = list::items(flags.join.as_deref()).map(url).collect();
     let join_urls = join_urls.map_err(|error| format!("--join: {error}"))?;
+    // Without an address, the node would begin a cluster of its own.
+    if join_urls.is_empty() && flags.join.as_deref().is_some_and(|text| !text.is_empty()) {
+        return Err("--join names no address".to_owned());
+    }
     if !join_urls.is_empty() && (flags.initial_cluster.is_some() || flags.discovery_srv.is_some()) {
         return Err(
             "--join finds the other members, so omit --initial-cluster and --discovery-srv"
@@ -105,6 +106,15 @@ fn join_urls(flags: &Flags, own: &[Url]) -> Result<Vec<String>, String> {
         return Err("--join-token needs --join, with the peer URL of a member".to_owned());
     }
     Ok(join_urls.iter().map(Url::to_string).collect())
+}
+
+fn dead_after(text: &str) -> Result<Duration, String> {
+    match parse_duration(text).map_err(|problem| format!("--dead-after: {problem}"))? {
+        time if !time.is_zero() && time < Duration::from_millis(1) => Err(format!(
+            "--dead-after is only {time:?}, because a number in the file means nanoseconds. Add a unit, as in 5m"
+        )),
+        time => Ok(time),
+    }
 }
 
 fn clock_error(text: &str) -> Result<ClockErrorSource, String> {

@@ -10,6 +10,7 @@ use server::ServerConfig;
 use super::tuning::Tuning;
 use super::{limits, set, set_time, time_or_default, urls};
 use crate::flags::Flags;
+use crate::list;
 
 /// More frequent progress notifications would cost more than they help. The same limit as in etcd.
 pub(super) const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -70,8 +71,8 @@ fn snapshot_dir(flags: &Flags, data_dir: &Path) -> PathBuf {
 }
 
 pub(super) fn optional_urls(flag: &str, given: &Option<String>) -> Result<Vec<Url>, String> {
-    match given.as_deref() {
-        None | Some("") => Ok(Vec::new()),
+    match list::items(given.as_deref()).next() {
+        None => Ok(Vec::new()),
         Some(_) => urls(flag, given, ""),
     }
 }
@@ -90,8 +91,7 @@ fn keyspace_domain(flags: &Flags) -> Result<Option<String>, String> {
 
 fn progress_interval(flags: &Flags, warnings: &mut Vec<String>) -> Result<Duration, String> {
     let flag = "watch-progress-notify-interval";
-    let current = flags.watch_progress_notify_interval.as_deref();
-    let given = current.or(flags.experimental_watch_progress_notify_interval.as_deref());
+    let given = flags.watch_progress_notify_interval.as_deref();
     let default = keyspace::watch::Limits::default().progress_interval;
     let interval = time_or_default(flag, given, default)?;
     if interval < PROGRESS_INTERVAL_MIN {
@@ -102,9 +102,7 @@ fn progress_interval(flags: &Flags, warnings: &mut Vec<String>) -> Result<Durati
 }
 
 fn access(flags: &Flags) -> server::Access {
-    let list = |text: &str| {
-        text.split(',').map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect()
-    };
+    let list = |text: &str| list::items(Some(text)).map(str::to_owned).collect();
     let hosts = list(flags.host_whitelist.as_deref().unwrap_or(server::ANY));
     let origins = list(flags.cors.as_deref().unwrap_or_default());
     server::Access { hosts, origins, own_hosts: Vec::new() }
