@@ -7,3 +7,4 @@ mod founding;
 mod identities;
 mod join;
 mod nodes;
+mod options;

@@ -508,6 +508,24 @@ fn an_expiring_certificate_and_wrong_data_fire_their_alerts() {
 
 #[test]
 #[ignore = "night: needs Prometheus"]
+fn different_options_fire_their_alert() -> Result<()> {
+    let mut cluster = Cluster::start(&quorate()?, 2)?;
+    run(&cluster.endpoints(), "upgrade finalize --yes")?;
+    let alerts = ProblemAlerts::start(&cluster)?;
+    for (option, expected) in
+        [("--max-txn-ops=7", &["different_options"][..]), ("--max-txn-ops=128", &[])]
+    {
+        let server = &mut cluster.servers[1];
+        server.terminate()?;
+        server.settings.program.extra.push(option.to_owned());
+        server.restart()?;
+        alerts.fire(expected)?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "night: needs Prometheus"]
 fn each_loss_of_margin_fires_its_alert() -> Result<()> {
     let files = Files::new()?;
     let mut program = quorate()?.with(&["--cert-expiry-warning=1h"]);
