@@ -2,15 +2,6 @@
 
 use std::time::Duration;
 
-/// A rate limit (token bucket): `burst` events at once, and then `per_second` events per second.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RateLimit {
-    /// The number of events that are allowed at once.
-    pub burst: u32,
-    /// The number of events per second after a burst.
-    pub per_second: u32,
-}
-
 /// The configuration of a connection.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -34,13 +25,11 @@ pub struct Config {
     /// The time within which a client must send its preface and first SETTINGS frame, and complete each header block
     /// that it has begun.
     pub header_timeout: Duration,
-    /// How many streams a client may reset, or end with a protocol violation, before the connection ends.
-    pub resets: RateLimit,
-    /// How many frames without effect a client may send before the connection ends: SETTINGS, PRIORITY, empty DATA,
-    /// unknown frames, and frames on closed streams.
-    pub no_op_frames: RateLimit,
+    /// The work of one [turn](crate::Connection::begin_turn). A frame counts as 1, and as more if it has long headers or
+    /// concerns many streams.
+    pub turn_work_max: usize,
     /// The minimum time between two PING frames of a client, whether or not streams are open. Sending headers or data
-    /// to the client resets it. (grpc-go: `MinTime`, with `PermitWithoutStream`.)
+    /// to the client resets it. (grpc-go: `MinTime`, with `PermitWithoutStream`.) Zero allows any rate.
     pub ping_interval_min: Duration,
     /// How many PING frames may arrive too early before the connection ends.
     pub ping_strikes_max: u32,
@@ -75,7 +64,7 @@ pub struct Config {
 }
 
 /// The maximum length of [`Config::known_headers`].
-pub const KNOWN_HEADERS_MAX: usize = 19;
+pub const KNOWN_HEADERS_MAX: usize = 21;
 
 impl Default for Config {
     fn default() -> Config {
@@ -89,9 +78,8 @@ impl Default for Config {
             header_block_bytes_max: 64 << 10,
             continuations_max: 16,
             header_timeout: Duration::from_secs(30),
-            resets: RateLimit { burst: 10_000, per_second: 1_000 },
-            no_op_frames: RateLimit { burst: 1_000, per_second: 100 },
-            ping_interval_min: Duration::from_secs(5),
+            turn_work_max: 1024,
+            ping_interval_min: Duration::ZERO,
             ping_strikes_max: 2,
             keepalive_interval: Duration::from_secs(2 * 60 * 60),
             keepalive_timeout: Duration::from_secs(20),
@@ -103,53 +91,5 @@ impl Default for Config {
             keep_other_headers: true,
             indexed_fields: &[],
         }
-    }
-}
-
-/// Counts events against a [`RateLimit`].
-#[derive(Debug)]
-pub(crate) struct RateLimiter {
-    limit: RateLimit,
-    available: u32,
-    /// When `available` was last refilled.
-    refilled: Duration,
-}
-
-impl RateLimiter {
-    pub(crate) fn new(now: Duration, limit: RateLimit) -> RateLimiter {
-        RateLimiter { limit, available: limit.burst, refilled: now }
-    }
-
-    /// Counts an event. Returns whether the limit allows it.
-    pub(crate) fn take(&mut self, now: Duration) -> bool {
-        if self.available == 0 {
-            let elapsed = now.saturating_sub(self.refilled);
-            let more = elapsed.as_millis() * u128::from(self.limit.per_second) / 1000;
-            self.available = u32::try_from(more).unwrap_or(u32::MAX).min(self.limit.burst);
-            if self.available == 0 {
-                return false;
-            }
-            self.refilled = now;
-        }
-        self.available -= 1;
-        true
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn limiter_allows_a_burst_and_then_a_rate() {
-        let mut limiter = RateLimiter::new(Duration::ZERO, RateLimit { burst: 5, per_second: 10 });
-        let taken = |limiter: &mut RateLimiter, ms| {
-            (0..100).filter(|_| limiter.take(Duration::from_millis(ms))).count()
-        };
-        assert_eq!(taken(&mut limiter, 0), 5);
-        assert_eq!(taken(&mut limiter, 99), 0);
-        assert_eq!(taken(&mut limiter, 100), 1);
-        assert_eq!(taken(&mut limiter, 400), 3);
-        assert_eq!(taken(&mut limiter, 10_000), 5, "never more than the burst");
     }
 }

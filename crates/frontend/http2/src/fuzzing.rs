@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use crate::config::{Config, RateLimit};
+use crate::config::Config;
 use crate::connection::{Connection, Event, Fields, StreamId};
 use crate::frame;
 use crate::hpack::{Decoder, Encoder, Field, huffman};
@@ -22,8 +22,8 @@ fn config() -> Config {
         known_headers: &["content-type", "grpc-timeout"],
         indexed_fields: INDEXED,
         streams_max: 4,
-        resets: RateLimit { burst: 20, per_second: 1 },
-        no_op_frames: RateLimit { burst: 20, per_second: 1 },
+        turn_work_max: 20,
+        ping_interval_min: Duration::from_secs(5),
         ..Config::default()
     }
 }
@@ -51,7 +51,7 @@ impl TestConnection {
     /// Passes bytes to the connection. If `respond` is set, answers each request immediately.
     fn receive(&mut self, bytes: &[u8], respond: bool) {
         self.input.extend_from_slice(bytes);
-        while let Some(event) = self.connection.next_event(Duration::ZERO, &mut self.input) {
+        while let Some(event) = self.next_event() {
             let _infallible = match &event {
                 Event::Data { stream, bytes, end, .. } => {
                     write!(self.log, "{stream:?} {bytes:?} {end}; ")
@@ -68,6 +68,17 @@ impl TestConnection {
             }
         }
         assert!(!self.failed || self.connection.open_streams() == 0, "an error ends all streams");
+    }
+
+    /// Returns the next event, in however many turns.
+    fn next_event(&mut self) -> Option<Event> {
+        loop {
+            let event = self.connection.next_event(Duration::ZERO, &mut self.input);
+            if event.is_some() || !self.connection.is_turn_over() {
+                return event;
+            }
+            self.connection.begin_turn();
+        }
     }
 
     fn respond(&mut self, stream: StreamId) {

@@ -16,15 +16,19 @@
 //!
 //! # Protection against misbehaving clients
 //!
-//! Everything that a client can make the server store or do has a limit in [`Config`]. A client that exceeds a limit
+//! Everything that a client can make the server store has a limit in [`Config`]. A client that exceeds a limit
 //! gets the error that RFC 9113 defines for it, or ENHANCE_YOUR_CALM. There are limits for:
 //!
 //! - the size of frames
 //! - request headers: encoded size, decoded size, number of CONTINUATION frames (CVE-2024-27316), and time
 //! - concurrent streams
 //! - bytes in flight, in both directions
-//! - streams that are opened only to be reset (CVE-2023-44487)
-//! - PING, SETTINGS and empty frames (CVE-2019-9512, CVE-2019-9515, CVE-2019-9518)
+//!
+//! The rate of frames has no limit, because any rate can be honest: gRPC clients end each short stream with a reset.
+//! Instead, a connection does a bounded amount of work in one [turn](Connection::begin_turn), and the caller then serves
+//! other connections. So a flood of resets (CVE-2023-44487), or of PING, SETTINGS or empty frames (CVE-2019-9512,
+//! CVE-2019-9515, CVE-2019-9518), gets no more time than any busy client. The caller must drop the work of a stream that
+//! is [reset](Event::Reset).
 //!
 //! The caller must not read from the socket while the connection [is congested](Connection::is_congested). Otherwise a
 //! client that sends requests but reads no responses could make the server queue data without limit (CVE-2019-9517).
@@ -52,7 +56,7 @@ mod output;
 #[cfg(test)]
 mod tests;
 
-pub use config::{Config, KNOWN_HEADERS_MAX, RateLimit};
+pub use config::{Config, KNOWN_HEADERS_MAX};
 pub use connection::{Connection, Event, Fields, StreamId, Tag};
 pub use error::{Code, ConnectionError};
 pub use head::{Head, Method};

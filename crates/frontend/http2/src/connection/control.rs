@@ -28,7 +28,6 @@ impl Pings {
 impl Connection {
     pub(super) fn settings(
         &mut self,
-        now: Duration,
         header: Header,
         payload: &[u8],
     ) -> Result<(), ConnectionError> {
@@ -42,20 +41,22 @@ impl Connection {
                     "SETTINGS acknowledgement with a payload",
                 ));
             }
-            return self.count_no_op(now);
+            return Ok(());
         }
         let (settings, rest) = payload.as_chunks::<6>();
         if !rest.is_empty() {
             return Err(connection_error(Code::FRAME_SIZE_ERROR, "incomplete SETTINGS"));
         }
+        self.turn_work += settings.len();
+        let window_before = self.peer.initial_window;
         for [n0, n1, value @ ..] in settings {
             self.setting(u16::from_be_bytes([*n0, *n1]), u32::from_be_bytes(*value))?;
         }
+        // Once for the whole frame, which may repeat this setting thousands of times.
+        self.shift_windows(self.peer.initial_window - window_before)?;
         frame::header(self.output.tail(), 0, frame::SETTINGS, frame::ACK, 0);
         if self.phase == Phase::Settings {
             self.phase = Phase::Open;
-        } else {
-            self.count_no_op(now)?;
         }
         self.pump();
         Ok(())
@@ -77,7 +78,7 @@ impl Connection {
                         "INITIAL_WINDOW_SIZE is too large",
                     ));
                 }
-                self.initial_window(window)?;
+                self.peer.initial_window = window;
             }
             frame::SETTING_MAX_FRAME_SIZE => {
                 if !(1 << 14..1 << 24).contains(&value) {
@@ -92,15 +93,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Changes the initial window of streams, and by the same difference the windows of all open streams (RFC 9113
-    /// §6.9.2).
+    /// Changes the windows of all open streams, after the initial window has changed by `difference` (RFC 9113 §6.9.2).
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn initial_window(&mut self, window: i64) -> Result<(), ConnectionError> {
-        let difference = window - std::mem::replace(&mut self.peer.initial_window, window);
+    fn shift_windows(&mut self, difference: i64) -> Result<(), ConnectionError> {
         // broken KeepsWindowsOfOpenStreams: let difference = 0;
         if difference == 0 {
             return Ok(());
         }
+        self.turn_work += self.streams.slots_len();
         for slot in self.streams.open_slots() {
             let stream = self.streams.at(slot);
             stream.send_window += difference;
@@ -117,7 +117,6 @@ impl Connection {
 
     pub(super) fn window_update(
         &mut self,
-        now: Duration,
         header: Header,
         payload: &[u8],
     ) -> Result<FrameOutcome, ConnectionError> {
@@ -144,12 +143,12 @@ impl Connection {
             return Ok(FrameOutcome::Next);
         };
         if more == 0 {
-            return self.stream_error(now, header.stream, Code::PROTOCOL_ERROR);
+            return Ok(self.stream_error(header.stream, Code::PROTOCOL_ERROR));
         }
         let stream = self.streams.at(slot);
         stream.send_window += more;
         if stream.send_window > frame::WINDOW_MAX {
-            return self.stream_error(now, header.stream, Code::FLOW_CONTROL_ERROR);
+            return Ok(self.stream_error(header.stream, Code::FLOW_CONTROL_ERROR));
         }
         self.schedule(slot);
         self.pump();
@@ -173,13 +172,13 @@ impl Connection {
                 frame::goaway(self.output.tail(), last, Code::NO_ERROR, "");
                 return Ok(());
             }
-            return self.count_no_op(now);
+            return Ok(());
         }
         frame::ping(self.output.tail(), frame::ACK, payload);
         self.check_ping_rate(now)
     }
 
-    /// Ends the connection if the client sends PING frames too often. These are the rules of grpc-go, which etcd's
+    /// Ends the connection if the client sends PING frames more often than configured. These are the rules of grpc-go, which etcd's
     /// clients expect. An idle client may send PING frames, too, because it must notice a broken connection before its
     /// next call.
     fn check_ping_rate(&mut self, now: Duration) -> Result<(), ConnectionError> {
@@ -211,14 +210,12 @@ impl Connection {
     /// Validates a PRIORITY frame, and otherwise ignores it (RFC 9113 §5.3.2).
     pub(super) fn priority(
         &mut self,
-        now: Duration,
         header: Header,
         payload: &[u8],
     ) -> Result<FrameOutcome, ConnectionError> {
         if header.stream == 0 {
             return Err(protocol_error("PRIORITY without a stream"));
         }
-        self.count_no_op(now)?;
         let code = match payload.first_chunk::<5>() {
             Some(priority) if payload.len() == 5 => {
                 if !depends_on_itself(priority, header.stream) {
@@ -231,6 +228,6 @@ impl Connection {
         if self.is_idle(header.stream) {
             return Err(connection_error(code, "malformed PRIORITY"));
         }
-        self.stream_error(now, header.stream, code)
+        Ok(self.stream_error(header.stream, code))
     }
 }

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::config::{Config, RateLimiter};
+use crate::config::Config;
 use crate::error::{Code, ConnectionError, connection_error};
 use crate::frame;
 use crate::head::Head;
@@ -155,8 +155,8 @@ pub struct Connection {
     writable: Vec<Tag>,
     /// The number of bytes that are queued in all streams.
     queued_bytes: usize,
-    resets: RateLimiter,
-    no_op_frames: RateLimiter,
+    /// The work of this turn: see [`Config::turn_work_max`].
+    turn_work: usize,
     pings: control::Pings,
     /// When the preface and the first SETTINGS frame must have arrived.
     handshake_deadline: Duration,
@@ -203,8 +203,7 @@ impl Connection {
             scheduled: VecDeque::new(),
             writable: Vec::new(),
             queued_bytes: 0,
-            resets: RateLimiter::new(now, config.resets),
-            no_op_frames: RateLimiter::new(now, config.no_op_frames),
+            turn_work: 0,
             pings: control::Pings::default(),
             handshake_deadline: now + config.header_timeout,
             last_received: now,
@@ -212,6 +211,18 @@ impl Connection {
             goaway_received: false,
             config,
         }
+    }
+
+    /// Begins a turn, in which [`Connection::next_event`] does at most [`Config::turn_work_max`] of work.
+    pub fn begin_turn(&mut self) {
+        self.turn_work = 0;
+    }
+
+    /// Whether this turn has done its work. The input may then still contain frames. The caller should serve its other
+    /// connections before it begins the next turn.
+    #[must_use]
+    pub fn is_turn_over(&self) -> bool {
+        self.turn_work >= self.config.turn_work_max
     }
 
     /// Attaches a tag to a stream, or removes it. Events of the stream contain the tag.

@@ -9,6 +9,12 @@ use crate::error::{Code, ConnectionError, connection_error, protocol_error};
 use crate::frame::{self, Header};
 use crate::head::{HeadBuilder, Outcome};
 
+/// This many bytes of a header block count as the work of one frame.
+const HEADER_BYTES_PER_WORK: usize = 64;
+
+/// The work of a search among the closed streams.
+const SEARCH_WORK: usize = 8;
+
 /// The result of handling a frame.
 #[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub(super) enum FrameOutcome {
@@ -21,7 +27,7 @@ pub(super) enum FrameOutcome {
 
 impl Connection {
     /// Reads frames from the beginning of `input` until there is an event to report. Returns `None` if `input` contains
-    /// no further complete frame. An incomplete frame stays in `input`.
+    /// no further complete frame, or if [the turn is over](Connection::is_turn_over). Other frames stay in `input`.
     ///
     /// The caller must not call this while [`Connection::is_congested`]: a client that does not read could otherwise
     /// make the server queue responses without limit.
@@ -29,6 +35,9 @@ impl Connection {
         loop {
             if self.phase == Phase::Failed {
                 input.clear();
+                return None;
+            }
+            if self.is_turn_over() {
                 return None;
             }
             match self.step(now, input) {
@@ -75,6 +84,7 @@ impl Connection {
         if input.len() < total {
             return Ok(FrameOutcome::Incomplete);
         }
+        self.turn_work += 1;
         self.last_received = now;
         self.keepalive_deadline = None;
         if let Some(block) = &self.block
@@ -85,7 +95,7 @@ impl Connection {
         if header.kind == frame::DATA {
             input.advance(frame::HEADER_BYTES);
             let payload = input.split_to(header.length).freeze();
-            return self.data(now, header, payload);
+            return self.data(header, payload);
         }
         let outcome = self.frame(now, header, &input[frame::HEADER_BYTES..total]);
         input.advance(total);
@@ -100,22 +110,21 @@ impl Connection {
     ) -> Result<FrameOutcome, ConnectionError> {
         match header.kind {
             frame::HEADERS => self.headers(now, header, payload),
-            frame::CONTINUATION => self.continuation(now, header, payload),
-            frame::RST_STREAM => self.rst_stream(now, header, payload),
-            frame::WINDOW_UPDATE => self.window_update(now, header, payload),
-            frame::SETTINGS => self.settings(now, header, payload).map(|()| FrameOutcome::Next),
+            frame::CONTINUATION => self.continuation(header, payload),
+            frame::RST_STREAM => self.rst_stream(header, payload),
+            frame::WINDOW_UPDATE => self.window_update(header, payload),
+            frame::SETTINGS => self.settings(header, payload).map(|()| FrameOutcome::Next),
             frame::PING => self.ping(now, header, payload).map(|()| FrameOutcome::Next),
             frame::GOAWAY => self.goaway(header, payload).map(|()| FrameOutcome::Next),
-            frame::PRIORITY => self.priority(now, header, payload),
+            frame::PRIORITY => self.priority(header, payload),
             frame::PUSH_PROMISE => Err(protocol_error("PUSH_PROMISE from a client")),
             // Unknown frames must be ignored (RFC 9113 §4.1).
-            _ => self.count_no_op(now).map(|()| FrameOutcome::Next),
+            _ => Ok(FrameOutcome::Next),
         }
     }
 
     fn data(
         &mut self,
-        now: Duration,
         header: Header,
         mut payload: Bytes,
     ) -> Result<FrameOutcome, ConnectionError> {
@@ -135,21 +144,18 @@ impl Connection {
             unpad(&mut payload)?;
         }
         let end = header.has(frame::END_STREAM);
-        if payload.is_empty() && !end {
-            self.count_no_op(now)?;
-        }
         let Some(slot) = self.streams.find(header.stream) else {
             self.release_connection(length);
-            return self.data_without_stream(now, header.stream);
+            return self.data_without_stream(header.stream);
         };
         let stream = self.streams.at(slot);
         if stream.remote_ended {
             self.release_connection(length);
-            return self.stream_error(now, header.stream, Code::STREAM_CLOSED);
+            return Ok(self.stream_error(header.stream, Code::STREAM_CLOSED));
         }
         if counted > stream.recv_window {
             self.release_connection(length);
-            return self.stream_error(now, header.stream, Code::FLOW_CONTROL_ERROR);
+            return Ok(self.stream_error(header.stream, Code::FLOW_CONTROL_ERROR));
         }
         stream.recv_window -= counted;
         stream.unreleased += length;
@@ -158,7 +164,7 @@ impl Connection {
         let expected = stream.expected.map(|left| left.checked_sub(bytes));
         stream.expected = expected.flatten();
         if matches!(expected, Some(None)) || (end && matches!(expected, Some(Some(1..)))) {
-            return self.stream_error(now, header.stream, Code::PROTOCOL_ERROR);
+            return Ok(self.stream_error(header.stream, Code::PROTOCOL_ERROR));
         }
         let tag = stream.tag;
         let stream = StreamId(header.stream);
@@ -170,11 +176,7 @@ impl Connection {
     }
 
     /// Handles DATA on a stream that is not open.
-    fn data_without_stream(
-        &mut self,
-        now: Duration,
-        id: u32,
-    ) -> Result<FrameOutcome, ConnectionError> {
+    fn data_without_stream(&mut self, id: u32) -> Result<FrameOutcome, ConnectionError> {
         if self.is_excluded(id) {
             return Ok(FrameOutcome::Next);
         }
@@ -183,8 +185,7 @@ impl Connection {
         }
         // If the server has reset the stream, the client may have sent the data before it received the reset. The
         // flow-control windows limit how much that can be.
-        if self.streams.ended(id) != Some(true) {
-            self.count_no_op(now)?;
+        if self.was_reset(id) != Some(true) {
             frame::rst_stream(self.output.tail(), id, Code::STREAM_CLOSED);
         }
         Ok(FrameOutcome::Next)
@@ -225,12 +226,11 @@ impl Connection {
             });
             return Ok(FrameOutcome::Next);
         }
-        self.block_complete(now, header.stream, header.has(frame::END_STREAM), payload)
+        self.block_complete(header.stream, header.has(frame::END_STREAM), payload)
     }
 
     fn continuation(
         &mut self,
-        now: Duration,
         header: Header,
         payload: &[u8],
     ) -> Result<FrameOutcome, ConnectionError> {
@@ -246,7 +246,7 @@ impl Connection {
         block.bytes.extend_from_slice(payload);
         if header.has(frame::END_HEADERS) {
             let end = block.flags & frame::END_STREAM != 0;
-            return self.block_complete(now, block.stream, end, &block.bytes);
+            return self.block_complete(block.stream, end, &block.bytes);
         }
         self.block = Some(block);
         Ok(FrameOutcome::Next)
@@ -256,11 +256,11 @@ impl Connection {
     /// closed, to keep its table equal to the client's.
     fn block_complete(
         &mut self,
-        now: Duration,
         id: u32,
         end: bool,
         block: &[u8],
     ) -> Result<FrameOutcome, ConnectionError> {
+        self.turn_work += block.len() / HEADER_BYTES_PER_WORK;
         let is_refused = self.streams.len() >= self.config.streams_max as usize;
         let mut builder = HeadBuilder::new(
             self.config.header_list_bytes_max as usize,
@@ -270,13 +270,17 @@ impl Connection {
             .decode(block, &mut |field| builder.field(field))
             .map_err(|_| connection_error(Code::COMPRESSION_ERROR, "malformed header block"))?;
         if let Some(slot) = self.streams.find(id) {
-            return self.trailers(now, id, slot, end, &builder);
+            return Ok(self.trailers(id, slot, end, &builder));
         }
         if !self.is_idle(id) {
-            return match self.streams.ended(id) {
-                Some(true) => self.count_no_op(now).map(|()| FrameOutcome::Next),
+            return match self.was_reset(id) {
+                Some(true) => Ok(FrameOutcome::Next),
                 Some(false) => {
                     Err(connection_error(Code::STREAM_CLOSED, "HEADERS on a closed stream"))
+                }
+                // The server may have reset the stream, and many others since.
+                None if builder.is_trailers() && self.streams.may_have_forgotten() => {
+                    Ok(FrameOutcome::Next)
                 }
                 None => Err(protocol_error("stream identifiers must increase")),
             };
@@ -284,87 +288,72 @@ impl Connection {
         if self.is_excluded(id) {
             // The client has not received the final GOAWAY yet. It contains the last processed stream, so the client
             // will know that it can retry this request.
-            return self.count_no_op(now).map(|()| FrameOutcome::Next);
+            return Ok(FrameOutcome::Next);
         }
         self.last_stream = id;
         if is_refused || self.queued_bytes >= self.config.queued_bytes_max {
             self.streams.remember_reset(id);
             frame::rst_stream(self.output.tail(), id, Code::REFUSED_STREAM);
-            return self.count_reset(now).map(|()| FrameOutcome::Next);
+            return Ok(FrameOutcome::Next);
         }
-        self.open(now, id, end, builder.finish())
+        Ok(self.open(id, end, builder.finish()))
     }
 
-    fn open(
-        &mut self,
-        now: Duration,
-        id: u32,
-        end: bool,
-        outcome: Outcome,
-    ) -> Result<FrameOutcome, ConnectionError> {
+    fn open(&mut self, id: u32, end: bool, outcome: Outcome) -> FrameOutcome {
         let (head, expected) = match outcome {
             Outcome::Request { head, content_length } => (head, content_length),
             Outcome::Malformed => {
                 self.streams.remember_reset(id);
                 frame::rst_stream(self.output.tail(), id, Code::PROTOCOL_ERROR);
-                return self.count_reset(now).map(|()| FrameOutcome::Next);
+                return FrameOutcome::Next;
             }
             Outcome::TooLarge => {
                 let window = i64::from(self.config.stream_window_bytes);
                 let slot = self.streams.insert(id, window, self.peer.initial_window);
                 self.streams.at(slot).remote_ended = end;
                 self.send_head(StreamId(id), 431, &Fields::Static(&[]), true);
-                return self.count_reset(now).map(|()| FrameOutcome::Next);
+                return FrameOutcome::Next;
             }
         };
         if end && expected.is_some_and(|bytes| bytes > 0) {
             self.streams.remember_reset(id);
             frame::rst_stream(self.output.tail(), id, Code::PROTOCOL_ERROR);
-            return self.count_reset(now).map(|()| FrameOutcome::Next);
+            return FrameOutcome::Next;
         }
         let window = i64::from(self.config.stream_window_bytes);
         let slot = self.streams.insert(id, window, self.peer.initial_window);
         let stream = self.streams.at(slot);
         (stream.remote_ended, stream.expected) = (end, expected);
-        Ok(FrameOutcome::Event(Event::Request { stream: StreamId(id), head, end }))
+        FrameOutcome::Event(Event::Request { stream: StreamId(id), head, end })
     }
 
     /// Handles the trailers of a request. Their fields are ignored, but they end the request.
-    fn trailers(
-        &mut self,
-        now: Duration,
-        id: u32,
-        slot: usize,
-        end: bool,
-        builder: &HeadBuilder,
-    ) -> Result<FrameOutcome, ConnectionError> {
+    fn trailers(&mut self, id: u32, slot: usize, end: bool, builder: &HeadBuilder) -> FrameOutcome {
         let stream = self.streams.at(slot);
         if stream.remote_ended {
-            return self.stream_error(now, id, Code::STREAM_CLOSED);
+            return self.stream_error(id, Code::STREAM_CLOSED);
         }
         if !end || !builder.is_trailers() || matches!(stream.expected, Some(1..)) {
-            return self.stream_error(now, id, Code::PROTOCOL_ERROR);
+            return self.stream_error(id, Code::PROTOCOL_ERROR);
         }
         stream.remote_ended = true;
         let tag = stream.tag;
         let bytes = Bytes::new();
-        Ok(FrameOutcome::Event(Event::Data { stream: StreamId(id), tag, bytes, end: true }))
+        FrameOutcome::Event(Event::Data { stream: StreamId(id), tag, bytes, end: true })
     }
 
     fn rst_stream(
         &mut self,
-        now: Duration,
         header: Header,
         payload: &[u8],
     ) -> Result<FrameOutcome, ConnectionError> {
         let code = Code(u32::from_be_bytes(*fixed_size(payload)?));
         if self.is_excluded(header.stream) {
-            return self.count_reset(now).map(|()| FrameOutcome::Next);
+            return Ok(FrameOutcome::Next);
         }
         if self.is_idle(header.stream) {
             return Err(protocol_error("RST_STREAM on an idle stream"));
         }
-        self.count_reset(now)?;
         let Some(slot) = self.streams.find(header.stream) else { return Ok(FrameOutcome::Next) };
         let tag = self.streams.at(slot).tag;
         self.remove(slot, false);
@@ -372,18 +361,12 @@ impl Connection {
     }
 
     /// Resets a stream on which the client violated the protocol (RFC 9113 §5.4.2).
-    pub(super) fn stream_error(
-        &mut self,
-        now: Duration,
-        id: u32,
-        code: Code,
-    ) -> Result<FrameOutcome, ConnectionError> {
+    pub(super) fn stream_error(&mut self, id: u32, code: Code) -> FrameOutcome {
         frame::rst_stream(self.output.tail(), id, code);
-        self.count_reset(now)?;
-        let Some(slot) = self.streams.find(id) else { return Ok(FrameOutcome::Next) };
+        let Some(slot) = self.streams.find(id) else { return FrameOutcome::Next };
         let tag = self.streams.at(slot).tag;
         self.remove(slot, true);
-        Ok(FrameOutcome::Event(Event::Reset { stream: StreamId(id), tag, code }))
+        FrameOutcome::Event(Event::Reset { stream: StreamId(id), tag, code })
     }
 
     /// Whether the client has not yet opened the stream (RFC 9113 §5.1).
@@ -396,15 +379,10 @@ impl Connection {
         self.phase == Phase::Draining && id > self.last_stream
     }
 
-    fn count_reset(&mut self, now: Duration) -> Result<(), ConnectionError> {
-        let is_allowed = self.resets.take(now);
-        if is_allowed { Ok(()) } else { Err(enhance_your_calm("too many streams were reset")) }
-    }
-
-    /// Counts a frame without effect against its limit.
-    pub(super) fn count_no_op(&mut self, now: Duration) -> Result<(), ConnectionError> {
-        let is_allowed = self.no_op_frames.take(now);
-        if is_allowed { Ok(()) } else { Err(enhance_your_calm("too many frames without effect")) }
+    /// If the stream has ended recently: whether the server has reset it.
+    fn was_reset(&mut self, id: u32) -> Option<bool> {
+        self.turn_work += SEARCH_WORK;
+        self.streams.ended(id)
     }
 }
 

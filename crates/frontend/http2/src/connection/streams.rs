@@ -164,6 +164,16 @@ impl Streams {
         self.closed.iter().find(|(closed, _)| *closed == id).map(|(_, was_reset)| *was_reset)
     }
 
+    /// Whether [`Streams::ended`] may lack streams that have ended.
+    pub(super) fn may_have_forgotten(&self) -> bool {
+        self.closed.len() == CLOSED_LEN
+    }
+
+    /// The number of slots that [`Streams::open_slots`] examines.
+    pub(super) fn slots_len(&self) -> usize {
+        self.slab.len()
+    }
+
     /// The slots of all open streams, in the order of the slab.
     pub(super) fn open_slots(&self) -> Vec<usize> {
         (0..self.slab.len()).filter(|slot| self.slab[*slot].id != 0).collect()

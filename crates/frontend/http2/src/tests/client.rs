@@ -101,6 +101,16 @@ impl TestConnection {
     /// Sends bytes to the server, and returns the events that they cause.
     pub(super) fn send(&mut self, bytes: &[u8]) -> Vec<Event> {
         self.input.extend_from_slice(bytes);
+        let mut events = self.turn();
+        while self.connection.is_turn_over() {
+            events.extend(self.turn());
+        }
+        events
+    }
+
+    /// Lets the server handle its input for one turn, and returns the events.
+    pub(super) fn turn(&mut self) -> Vec<Event> {
+        self.connection.begin_turn();
         let mut events = Vec::new();
         while let Some(event) = self.connection.next_event(self.now, &mut self.input) {
             events.push(event);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::client::{self, BLOCK, TestConnection, config, data, raw, request, settings, window};
 use crate::frame;
-use crate::{Code, Config, Event, Method, RateLimit, StreamId};
+use crate::{Code, Config, Event, Method, StreamId};
 
 /// Sends `bytes`, and returns the error code with which the connection must fail.
 fn fatal(bytes: &[u8]) -> Code {
@@ -320,52 +320,112 @@ fn queued_responses_are_limited() {
     assert_eq!(test.send(&request(7, true)).len(), 1);
 }
 
-/// CVE-2023-44487
-#[test]
-fn resets_are_limited() {
-    let budget = RateLimit { burst: 10, per_second: 1 };
-    let pair = |stream: u32| {
-        [request(stream, true), raw(frame::RST_STREAM, 0, stream, &[0, 0, 0, 8])].concat()
-    };
-    let bytes: Vec<u8> = (0..10).flat_map(|number| pair(2 * number + 1)).collect();
-    let mut test = TestConnection::new(Config { resets: budget, ..config() });
-    let events = test.send(&bytes);
-    assert!(matches!(events.last(), Some(Event::Reset { code: Code::CANCEL, .. })));
-    test.now += Duration::from_secs(1);
-    assert_eq!(test.send(&pair(21)).len(), 2, "one reset per second is allowed");
-    let events = test.send(&pair(23));
-    let Some(Event::Failed(error)) = events.last() else { panic!("{events:?}") };
-    assert_eq!(error.code, Code::ENHANCE_YOUR_CALM);
+fn cancel(stream: u32) -> Vec<u8> {
+    raw(frame::RST_STREAM, 0, stream, &Code::CANCEL.0.to_be_bytes())
 }
 
-/// CVE-2019-9515, CVE-2019-9518, and similar attacks.
+fn has_failed(events: &[Event]) -> bool {
+    events.iter().any(|event| matches!(event, Event::Failed(_)))
+}
+
+/// The identifiers of `count` streams after stream 1.
+fn later_streams(count: u32) -> impl Iterator<Item = u32> {
+    (1..=count).map(|number| 2 * number + 1)
+}
+
 #[test]
-fn frames_without_effect_are_limited() {
-    let budget = RateLimit { burst: 10, per_second: 1 };
-    for bytes in [
+fn any_number_of_resets_leaves_other_streams_alone() {
+    let mut test = TestConnection::new(config());
+    test.send(&request(1, true));
+    for stream in later_streams(20_000) {
+        assert_eq!(test.send(&[request(stream, false), cancel(stream)].concat()).len(), 2);
+    }
+    test.respond(1, b"answer");
+    assert_eq!(test.goaway(), None);
+    assert_eq!(test.responses[&1].data, b"answer");
+}
+
+/// The server refuses many requests by their heads, while their bodies and trailers are in flight.
+#[test]
+fn late_frames_of_long_closed_streams_leave_other_streams_alone() {
+    let mut test = TestConnection::new(config());
+    test.send(&request(1, true));
+    for stream in later_streams(2_500) {
+        test.send(&request(stream, false));
+        test.respond(stream, b"");
+    }
+    for stream in later_streams(2_500) {
+        let late = [data(stream, b"late", false), headers(stream, &field("a", "b"))];
+        assert!(test.send(&late.concat()).is_empty());
+    }
+    assert_eq!(test.connection.open_streams(), 1);
+}
+
+#[test]
+fn many_requests_in_flight_do_not_spoil_a_graceful_shutdown() {
+    let mut test = TestConnection::new(config());
+    test.send(&request(1, true));
+    test.connection.shutdown();
+    let ping = test.frames().remove(1).payload;
+    test.send(&raw(frame::PING, frame::ACK, 0, &ping));
+    for stream in later_streams(2_000) {
+        assert!(test.send(&request(stream, true)).is_empty());
+    }
+    assert_eq!(test.connection.open_streams(), 1);
+}
+
+/// CVE-2023-44487, CVE-2019-9512, CVE-2019-9515, CVE-2019-9518, and similar floods.
+#[test]
+fn a_turn_handles_only_a_part_of_a_flood() {
+    let resets: Vec<u8> = later_streams(501)
+        .skip(1)
+        .flat_map(|stream| [request(stream, true), cancel(stream)].concat())
+        .collect();
+    let repeated = [
         settings(&[]),
         raw(frame::SETTINGS, frame::ACK, 0, &[]),
         raw(frame::PRIORITY, 0, 1, &[0; 5]),
+        raw(frame::PING, 0, 0, &[0; 8]),
         raw(frame::PING, frame::ACK, 0, &[0; 8]),
         raw(99, 0, 0, b"what?"),
+        window(0, 1),
         data(3, b"", false),
         data(1, b"", true),
-    ] {
-        let mut test = TestConnection::new(Config { no_op_frames: budget, ..config() });
+    ];
+    for flood in repeated.map(|frame| frame.repeat(1000)).into_iter().chain([resets]) {
+        let mut test = TestConnection::new(Config { turn_work_max: 10, ..config() });
         test.send(&[request(1, true), request(3, false)].concat());
         test.respond(1, b"");
-        assert!(test.send(&bytes.repeat(10)).iter().all(|e| !matches!(e, Event::Failed(_))));
-        let events = test.send(&bytes);
-        let Some(Event::Failed(error)) = events.last() else { panic!("{events:?}") };
-        assert_eq!(error.code, Code::ENHANCE_YOUR_CALM);
+        test.input.extend_from_slice(&flood);
+        assert!(!has_failed(&test.turn()));
+        assert!(test.connection.is_turn_over());
+        assert!(test.input.len() >= flood.len() / 100 * 99);
+        assert!(!has_failed(&test.send(&[])));
+        assert!(test.input.is_empty());
     }
 }
 
-/// CVE-2019-9512, with the rules of grpc-go.
+#[test]
+fn a_frame_that_concerns_all_streams_counts_for_each() {
+    let mut test = TestConnection::new(Config { turn_work_max: 100, ..config() });
+    for stream in later_streams(100) {
+        test.send(&request(stream, true));
+    }
+    let change = |bytes| settings(&[(frame::SETTING_INITIAL_WINDOW_SIZE, bytes)]);
+    test.input.extend_from_slice(&[change(1), change(2)].concat());
+    test.turn();
+    assert_eq!(test.input, change(2));
+}
+
+fn with_ping_limit() -> Config {
+    Config { ping_interval_min: Duration::from_secs(5), ..config() }
+}
+
+/// The rules of grpc-go.
 #[test]
 fn too_many_pings_end_the_connection() {
     let ping = raw(frame::PING, 0, 0, b"whatever");
-    let mut test = TestConnection::new(config());
+    let mut test = TestConnection::new(with_ping_limit());
     test.send(&request(1, false));
     for _ in 0..3 {
         assert!(test.send(&ping).is_empty());
@@ -391,7 +451,7 @@ fn too_many_pings_end_the_connection() {
 #[test]
 fn idle_clients_may_send_pings() {
     let ping = raw(frame::PING, 0, 0, b"whatever");
-    let mut test = TestConnection::new(config());
+    let mut test = TestConnection::new(with_ping_limit());
     for _ in 0..100 {
         test.now += Duration::from_secs(10);
         assert!(test.send(&ping).is_empty());

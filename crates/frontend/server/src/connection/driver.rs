@@ -4,8 +4,8 @@
 //! output. It continues while there is something to do, but only for a limited number of rounds, so that other
 //! connections of the frontend thread get their turn.
 //!
-//! A turn also ends when it has started many calls. Such connections then wait in one queue, and together get as many turns
-//! as any other connection. So a flood of calls on many connections hardly delays other clients.
+//! A turn also ends when it has started many calls, or handled many frames. Such connections then wait in one queue, and together
+//! get as many turns as any other connection. So a flood on many connections hardly delays other clients.
 //!
 //! A call usually starts when its message has arrived. Then it has everything it needs, and nearly always ends with the
 //! first poll. If a read contains only the beginning of a request, the call starts without its message, and waits for
@@ -121,6 +121,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Driver<I> {
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<ControlFlow<()>>> {
         self.connection.set_waker(context.waker());
         self.started = 0;
+        self.connection.http2.borrow_mut().begin_turn();
         for _ in 0..ROUNDS_MAX {
             self.check_signals();
             let was_congested = self.connection.http2.borrow().is_congested();
@@ -150,7 +151,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Driver<I> {
                 self.calls.clear();
                 return Poll::Ready(Ok(ControlFlow::Break(())));
             }
-            if self.started >= CALLS_MAX {
+            if self.is_turn_over() {
                 return Poll::Ready(Ok(ControlFlow::Continue(())));
             }
             // If the output was full before this round, the driver has not read. It can read now.
@@ -161,6 +162,10 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Driver<I> {
         }
         context.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    fn is_turn_over(&self) -> bool {
+        self.started >= CALLS_MAX || self.connection.http2.borrow().is_turn_over()
     }
 
     /// Checks whether the server has to stop.
@@ -188,12 +193,12 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Driver<I> {
         }
     }
 
-    /// Handles the received frames, until the turn has started enough calls.
+    /// Handles the received frames, until the turn is over.
     fn handle(&mut self, now: Duration) {
         self.handling_since = now;
         while self.started < CALLS_MAX {
             let event = self.connection.http2.borrow_mut().next_event(now, &mut self.input);
-            self.has_frames = event.is_some();
+            self.has_frames = event.is_some() || self.is_turn_over();
             match event {
                 None => break,
                 Some(Event::Request { stream, head, end: true }) => {
