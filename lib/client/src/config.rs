@@ -122,7 +122,8 @@ pub struct Config {
     pub response_bytes_max: usize,
     /// The HTTP/2 flow-control window of each stream, in bytes.
     pub window_bytes: u32,
-    /// The window that all streams of a connection share, in bytes.
+    /// The window that all streams of a connection share, in bytes. Keep it far above `window_bytes`. Otherwise one unread watch
+    /// blocks the other calls, or its small events exceed the memory that `h2` allows for them, which ends the connection.
     pub connection_window_bytes: u32,
     /// The maximum number of messages that wait to be sent on a streaming call.
     pub stream_queue_max: usize,
@@ -160,7 +161,7 @@ impl Config {
             keep_alive_timeout: Duration::from_secs(5),
             response_bytes_max: i32::MAX as usize,
             window_bytes: 1 << 20,
-            connection_window_bytes: 1 << 20,
+            connection_window_bytes: 64 << 20,
             stream_queue_max: 1024,
             require_leader: false,
         })

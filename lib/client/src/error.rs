@@ -7,7 +7,7 @@
 //! |---|---|---|---|
 //! | permanent rejection | compacted, lease not found, duplicate key | fails | fails, not applied |
 //! | temporary rejection before the proposal | no leader, too many requests, learner | retried | retried |
-//! | unknown outcome | request timed out, leader changed, connection lost | retried | fails, *unknown* |
+//! | unknown outcome | request timed out, leader changed, connection lost, a reset, a proxy's 429 or 502 to 504 | retried | fails, *unknown* |
 
 use crate::config::ConfigError;
 use crate::user::TOKEN_REJECTED;
@@ -100,9 +100,53 @@ pub enum Failure {
     /// The server returned an error.
     #[error("{0}")]
     Status(Status),
+    /// The response is an HTTP error without a gRPC status, usually from a proxy. It has the code that gRPC specifies for it.
+    #[error("{0}")]
+    Http(Status),
+    /// The server or a proxy has reset the stream, perhaps after the request was applied. It has the code that gRPC specifies
+    /// for the reason.
+    #[error("{0}")]
+    Reset(Status),
     /// The response is invalid.
     #[error("invalid response: {0}")]
     Malformed(String),
+}
+
+impl Failure {
+    /// Source: "HTTP to gRPC Status Code Mapping" in gRPC's documentation.
+    pub(crate) fn of_http(status: http::StatusCode) -> Self {
+        let code = match status.as_u16() {
+            400 => Code::Internal,
+            401 => Code::Unauthenticated,
+            403 => Code::PermissionDenied,
+            404 => Code::Unimplemented,
+            429 | 502..=504 => Code::Unavailable,
+            _ => Code::Unknown,
+        };
+        let message = format!("HTTP status {status} instead of a gRPC response");
+        Self::Http(Status { code, message, is_without_effect: false })
+    }
+
+    /// Source: "gRPC over HTTP2", section "Errors".
+    pub(crate) fn of_reset(reason: h2::Reason) -> Self {
+        let code = match reason {
+            h2::Reason::REFUSED_STREAM => Code::Unavailable,
+            h2::Reason::CANCEL => Code::Cancelled,
+            h2::Reason::ENHANCE_YOUR_CALM => Code::ResourceExhausted,
+            h2::Reason::INADEQUATE_SECURITY => Code::PermissionDenied,
+            _ => Code::Internal,
+        };
+        let message = format!("the server or a proxy has reset the stream with {reason:?}");
+        Self::Reset(Status { code, message, is_without_effect: false })
+    }
+
+    /// The code and the message, if the attempt got a response or a reset.
+    pub fn status(&self) -> Option<&Status> {
+        match self {
+            Self::Status(status) | Self::Http(status) | Self::Reset(status) => Some(status),
+            Self::NotSent(_) | Self::Lost(_) | Self::TimedOut | Self::Malformed(_) => None,
+        }
+    }
 }
 
 /// The effect of a failed call on the store.
@@ -166,9 +210,8 @@ impl Error {
     /// The error that the server returned, if the last attempt got a response.
     pub fn status(&self) -> Option<&Status> {
         match self {
-            Self::Rejected(status)
-            | Self::Unavailable { last: Failure::Status(status), .. }
-            | Self::Unknown(Failure::Status(status)) => Some(status),
+            Self::Rejected(status) => Some(status),
+            Self::Unavailable { last: failure, .. } | Self::Unknown(failure) => failure.status(),
             _ => None,
         }
     }
@@ -264,7 +307,10 @@ pub fn classify(failure: &Failure) -> FailureClass {
         Failure::NotSent(_) => FailureClass::NotApplied,
         Failure::Lost(_) | Failure::TimedOut => FailureClass::Ambiguous,
         Failure::Malformed(_) => FailureClass::AmbiguousFinal,
-        Failure::Status(status) => classify_status(status),
+        Failure::Status(status) | Failure::Http(status) => classify_status(status),
+        // The code of a reset says nothing about the effect, although servers use the same codes for rejections.
+        Failure::Reset(Status { code: Code::PermissionDenied, .. }) => FailureClass::AmbiguousFinal,
+        Failure::Reset(_) => FailureClass::Ambiguous,
     }
 }
 

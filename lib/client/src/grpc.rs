@@ -467,7 +467,7 @@ fn check_head(status: http::StatusCode, headers: &HeaderMap) -> Result<(), Failu
         return check_trailers(headers);
     }
     if status != http::StatusCode::OK {
-        return Err(Failure::Malformed(format!("HTTP status {status} instead of a gRPC response")));
+        return Err(Failure::of_http(status));
     }
     let grpc = headers
         .get(CONTENT_TYPE)

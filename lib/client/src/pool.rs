@@ -28,6 +28,17 @@ pub enum Safety {
     Write,
 }
 
+impl Safety {
+    /// Whether another attempt is safe and may succeed.
+    fn allows_retry(self, failure: &Failure) -> bool {
+        match classify(failure) {
+            FailureClass::NotApplied => true,
+            FailureClass::Ambiguous => self == Self::Read,
+            FailureClass::Final | FailureClass::AmbiguousFinal => false,
+        }
+    }
+}
+
 /// The keyspace with the records and the administrators of a cluster.
 const CATALOG: &str = "system";
 
@@ -413,12 +424,7 @@ impl Client {
                 }
                 Err(failure) => failure,
             };
-            let retry = match (classify(&failure), safety) {
-                (FailureClass::NotApplied, _) | (FailureClass::Ambiguous, Safety::Read) => true,
-                (FailureClass::Ambiguous | FailureClass::AmbiguousFinal, _)
-                | (FailureClass::Final, _) => false,
-            };
-            if !retry {
+            if !safety.allows_retry(&failure) {
                 self.avoid_failed_endpoint(&failure);
                 return Err(call_error(failure, safety));
             }
@@ -483,12 +489,22 @@ impl Client {
         Err(last)
     }
 
-    /// Sends one request whose response is a stream. It tries the selected endpoint first and then the others.
+    /// [`Client::server_stream_as`] for a read.
+    pub(crate) async fn server_stream<Q: Message, R: Message + Default>(
+        &self,
+        path: &'static str,
+        request: &Q,
+    ) -> crate::Result<Responses<R>> {
+        self.server_stream_as(Safety::Read, path, request).await
+    }
+
+    /// Sends one request whose response is a stream. It tries the selected endpoint first, and then the others if `safety` allows.
     ///
     /// # Errors
     /// The [`Error`] of the last attempt.
-    pub(crate) async fn server_stream<Q: Message, R: Message + Default>(
+    pub(crate) async fn server_stream_as<Q: Message, R: Message + Default>(
         &self,
+        safety: Safety,
         path: &'static str,
         request: &Q,
     ) -> crate::Result<Responses<R>> {
@@ -501,12 +517,8 @@ impl Client {
             match self.start_stream(slot, path, outgoing, false).await {
                 Ok(responses) => return Ok(responses),
                 Err(failure) => {
-                    let temporary = matches!(
-                        classify(&failure),
-                        FailureClass::NotApplied | FailureClass::Ambiguous
-                    );
-                    if !temporary {
-                        return Err(call_error(failure, Safety::Read));
+                    if !safety.allows_retry(&failure) {
+                        return Err(call_error(failure, safety));
                     }
                     if attempts as usize >= self.pool.slots.len() {
                         return Err(Error::Unavailable { attempts, last: failure });
@@ -520,8 +532,13 @@ impl Client {
 /// Converts the failure of a call that is not retried.
 pub(crate) fn call_error(failure: Failure, safety: Safety) -> Error {
     match (classify(&failure), failure, safety) {
-        (FailureClass::Final, Failure::Status(status), _)
-        | (_, Failure::Status(status), Safety::Read) => Error::Rejected(status),
+        (FailureClass::Final, Failure::Status(status) | Failure::Http(status), _)
+        | (_, Failure::Status(status), Safety::Read)
+        | (
+            FailureClass::AmbiguousFinal,
+            Failure::Http(status) | Failure::Reset(status),
+            Safety::Read,
+        ) => Error::Rejected(status),
         (_, Failure::Malformed(text), Safety::Read) => Error::Malformed(text),
         (_, failure, _) => Error::Unknown(failure),
     }

@@ -190,7 +190,10 @@ impl OpenCall {
         if self.activity.is_silent.load(Ordering::SeqCst) {
             return Failure::Lost("the server has not answered a ping in time".into());
         }
-        Failure::Lost(error.to_string())
+        match error.reason() {
+            Some(reason) if error.is_remote() && error.is_reset() => Failure::of_reset(reason),
+            _ => Failure::Lost(error.to_string()),
+        }
     }
 }
 
@@ -336,6 +339,27 @@ mod tests {
         assert_eq!(soon(received_bytes(unary)).await, large.len());
         assert_eq!(soon(received_bytes(streaming)).await, 2 * large.len());
         soon(server).await.unwrap();
+    }
+
+    /// The caller of a watch may pause while events arrive.
+    #[tokio::test]
+    async fn many_unread_small_messages_do_not_end_the_connection() {
+        const COUNT: usize = 5_000;
+        let (near, far) = tokio::io::duplex(1 << 20);
+        tokio::spawn(async move {
+            let mut connection = h2::server::handshake(far).await.unwrap();
+            while let Some(Ok((_, mut respond))) = connection.accept().await {
+                let mut body = respond.send_response(http::Response::new(()), false).unwrap();
+                for number in 1..=COUNT {
+                    body.send_data(Bytes::from_static(&[0; 40]), number == COUNT).unwrap();
+                }
+            }
+        });
+        let transport = Transport::open(near, &Config::new(["server:1"]).unwrap()).await.unwrap();
+        let paused = send(&transport, Messages::One(Bytes::new()));
+        let read = send(&transport, Messages::One(Bytes::new()));
+        assert_eq!(soon(received_bytes(read)).await, 40 * COUNT);
+        assert_eq!(soon(received_bytes(paused)).await, 40 * COUNT);
     }
 
     #[tokio::test]

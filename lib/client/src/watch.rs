@@ -332,9 +332,11 @@ impl Watcher {
 
 fn permanent_error(failure: &Failure) -> Option<WatchError> {
     match (classify(failure), failure) {
-        (FailureClass::Final, Failure::Status(status)) => {
-            Some(WatchError::Rejected(status.clone()))
-        }
+        (FailureClass::Final, Failure::Status(status))
+        | (
+            FailureClass::Final | FailureClass::AmbiguousFinal,
+            Failure::Http(status) | Failure::Reset(status),
+        ) => Some(WatchError::Rejected(status.clone())),
         (_, Failure::Malformed(text)) => Some(WatchError::Malformed(text.clone())),
         _ => None,
     }

@@ -28,6 +28,10 @@ enum Action {
     Respond(Bytes),
     /// Returns this error.
     Reject(Code, &'static str),
+    /// Returns this HTTP status, as a proxy does.
+    Http(u16),
+    /// Receives the call and resets its stream.
+    Reset(h2::Reason),
     /// Receives the call and closes the connection.
     CloseConnection,
     /// Receives the call and never responds.
@@ -76,7 +80,11 @@ async fn serve(
         let hang_up = Arc::clone(&hanging_up);
         async move {
             match action.unwrap() {
-                Action::Respond(message) => Ok::<_, Infallible>(response(&message)),
+                Action::Respond(message) => Ok(response(&message)),
+                Action::Http(status) => {
+                    Ok(http::Response::builder().status(status).body(Channel::new(1).1).unwrap())
+                }
+                Action::Reset(reason) => Err(h2::Error::from(reason)),
                 Action::Reject(code, message) => Ok(rejection(code, message)),
                 Action::CloseConnection => {
                     hang_up.notify_one();
@@ -299,4 +307,55 @@ async fn an_invalid_response_is_an_error() {
     assert!(matches!(error, Error::Malformed(_)), "{error}");
     let error = client.put(Put::new("k", "v")).await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
+}
+
+/// What the client does after a failure.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Reaction {
+    RetriesOnlyReads,
+    FailsWithoutEffect,
+    FailsWithUnknownEffect,
+}
+
+#[tokio::test]
+async fn http_statuses_and_resets_have_the_codes_of_grpc_and_never_repeat_a_write() {
+    use Reaction::{FailsWithUnknownEffect, FailsWithoutEffect, RetriesOnlyReads};
+    use h2::Reason;
+    for (trouble, code, reaction) in [
+        (Action::Http(400), Code::Internal, FailsWithUnknownEffect),
+        (Action::Http(401), Code::Unauthenticated, FailsWithoutEffect),
+        (Action::Http(403), Code::PermissionDenied, FailsWithoutEffect),
+        (Action::Http(404), Code::Unimplemented, FailsWithoutEffect),
+        (Action::Http(429), Code::Unavailable, RetriesOnlyReads),
+        (Action::Http(500), Code::Unknown, FailsWithUnknownEffect),
+        (Action::Http(502), Code::Unavailable, RetriesOnlyReads),
+        (Action::Http(503), Code::Unavailable, RetriesOnlyReads),
+        (Action::Http(504), Code::Unavailable, RetriesOnlyReads),
+        (Action::Reset(Reason::NO_ERROR), Code::Internal, RetriesOnlyReads),
+        (Action::Reset(Reason::INTERNAL_ERROR), Code::Internal, RetriesOnlyReads),
+        (Action::Reset(Reason::CANCEL), Code::Cancelled, RetriesOnlyReads),
+        (Action::Reset(Reason::ENHANCE_YOUR_CALM), Code::ResourceExhausted, RetriesOnlyReads),
+        (
+            Action::Reset(Reason::INADEQUATE_SECURITY),
+            Code::PermissionDenied,
+            FailsWithUnknownEffect,
+        ),
+    ] {
+        let first = FakeServer::start([trouble.clone()]).await;
+        let second = FakeServer::start([get_response(7)]).await;
+        let error = client_of(&[&first, &second]).put(Put::new("k", "v")).await.unwrap_err();
+        assert_eq!(error.status().map(|status| status.code), Some(code), "{trouble:?}: {error}");
+        let has_no_effect = error.effect() == Effect::NotApplied;
+        assert_eq!(has_no_effect, reaction == FailsWithoutEffect, "{trouble:?}");
+        assert_eq!((first.calls_of("Put"), second.calls_of("Put")), (1, 0), "{trouble:?}");
+        let read = client_of(&[&first, &second]).get(Get::key("k")).await;
+        assert_eq!(read.is_ok(), reaction == RetriesOnlyReads, "{trouble:?}: {read:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_write_is_retried_if_its_stream_was_refused() {
+    let only = FakeServer::start([Action::Reset(h2::Reason::REFUSED_STREAM), put_response()]).await;
+    client_of(&[&only]).put(Put::new("k", "v")).await.unwrap();
+    assert_eq!(only.calls_of("Put"), 2);
 }
