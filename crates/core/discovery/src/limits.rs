@@ -37,7 +37,7 @@ limits! {
     /// The keys in the answer to a list or a transaction.
     listed_keys_max = 200_000;
     /// The operations of a transaction.
-    txn_ops_max = 64;
+    txn_ops_max = 128;
     /// The options in the query string of a request.
     options_max = 32;
     /// The length of a filter.

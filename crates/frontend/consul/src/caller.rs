@@ -42,8 +42,12 @@ pub(crate) fn error_of(failure: &Failure) -> Error {
             unknown_token()
         }
         _ if is_any(&[PermissionDenied]) => ErrorKind::Denied.because("Permission denied"),
-        _ if is_any(&[TooManyOps, RequestTooLarge]) => ErrorKind::TooLarge
-            .because(format!("{message}: see --max-txn-ops and --max-request-bytes")),
+        _ if is_any(&[TooManyOps]) => ErrorKind::TooLarge.because(format!(
+            "{message}: a lock needs up to three, so split the transaction or raise --max-txn-ops"
+        )),
+        _ if is_any(&[RequestTooLarge]) => {
+            ErrorKind::TooLarge.because(format!("{message}: see --max-request-bytes"))
+        }
         _ if is_any(&[KeyspaceNameInvalid]) => no_path(message),
         _ if is_any(&[NoLeader]) => ErrorKind::Unavailable.because("No cluster leader"),
         Code::NotFound if !is_any(&[LeaseNotFound]) => no_path(message),

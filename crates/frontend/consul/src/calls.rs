@@ -30,8 +30,11 @@ use crate::caller::{Caller, PATIENCE, error_of, no_path};
 use crate::datacenters::keyspace_named;
 use crate::{Consul, answers, encoding};
 
-/// The only header of Consul's own that the frontend reads.
+/// The header with the credentials of a request.
 pub const REQUEST_HEADER: &str = "x-consul-token";
+
+/// The headers that select a namespace and a partition.
+pub const SCOPE_HEADERS: [&str; 2] = ["x-consul-namespace", "x-consul-partition"];
 
 /// The headers of Consul's own that responses have.
 pub const RESPONSE_HEADERS: [&str; 4] = [
@@ -109,6 +112,11 @@ impl Consul {
         body: Option<Bytes>,
     ) -> Result<Response<Bytes>, Error> {
         let body = body.ok_or_else(|| wire::too_large(self.config.limits.value_bytes_max))?;
+        for name in SCOPE_HEADERS {
+            for value in head.headers.get_all(name) {
+                wire::check_scope(name, value.as_bytes())?;
+            }
+        }
         if json_in(head, &body).len() > PARSE_HERE_BYTES_MAX {
             let (sender, _charge) =
                 self.parse(client, head, &body, false, wire::parse_sender).await?;
@@ -394,7 +402,7 @@ async fn transact(
     };
     let status = if outcome.is_ok() { StatusCode::OK } else { StatusCode::CONFLICT };
     let entries = || outcome.iter().flatten();
-    let index = entries().filter_map(|entry| entry.indexes.modify).max().unwrap_or(1);
+    let index = entries().filter_map(|entry| entry.indexes.modify).fold(1, i64::max);
     let data_bytes: usize =
         entries().map(|entry| size_of_val(entry) + entry.key.len() + entry.value.len()).sum();
     let body = async {

@@ -48,7 +48,7 @@ pub use discovery::Limits;
 use net::Url;
 
 use crate::answers::Answers;
-pub use crate::calls::{REQUEST_HEADER, RESPONSE_HEADERS};
+pub use crate::calls::{REQUEST_HEADER, RESPONSE_HEADERS, SCOPE_HEADERS};
 use crate::checks::Checks;
 use crate::datacenters::Datacenters;
 pub use crate::dns::DnsPort;

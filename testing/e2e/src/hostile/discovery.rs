@@ -146,7 +146,7 @@ impl Agent {
             }
             Abuse::Trees => {
                 let read = json!({"KV": {"Verb": "get-tree", "Key": "0"}});
-                ("PUT txn".into(), json!(vec![read; [1, 64, 65][serial % 3]]).to_string())
+                ("PUT txn".into(), json!(vec![read; [1, 128, 129][serial % 3]]).to_string())
             }
             Abuse::Lists => {
                 let tags = "&tag=".repeat(serial % 40);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto::etcdserverpb as pb;
 
-use super::{Entry, Holder, Operation, Refusal, Verb};
+use super::{Entry, Holder, MISSING, Operation, Refusal, Verb};
 use crate::ops::{self, Span};
 use crate::records::{Lock, Session, to_json};
 use crate::{layout, sessions};
@@ -101,6 +101,9 @@ impl<'a> Draft<'a> {
                 Ok(None)
             }
             (Verb::Get, None) => unmet(format!("key {key:?} doesn't exist")),
+            (Verb::GetOrEmpty, None) => {
+                Ok(Some(Entry { key: key.clone(), indexes: MISSING, ..Entry::default() }))
+            }
             (Verb::CheckIndex, None) => {
                 unmet(format!("failed to check index, key {key:?} doesn't exist"))
             }
@@ -117,7 +120,7 @@ impl<'a> Draft<'a> {
                     "failed session check for key {key:?}, current session {held:?} != {session:?}"
                 ))
             }
-            (Verb::Get | Verb::CheckIndex | Verb::CheckSession, old) => Ok(old),
+            (Verb::Get | Verb::GetOrEmpty | Verb::CheckIndex | Verb::CheckSession, old) => Ok(old),
             (Verb::CheckNotExists, Some(_)) => unmet(format!("key {key:?} exists")),
             (Verb::CheckNotExists | Verb::GetTree, _) => Ok(None),
         }

@@ -6,6 +6,7 @@
 
 mod draft;
 mod entry;
+mod fit;
 
 use std::collections::BTreeMap;
 
@@ -19,8 +20,11 @@ pub use self::entry::{Entry, Holder};
 use crate::host::ATTEMPTS_MAX;
 use crate::layout::{self, Stored};
 use crate::ops::{self, Span};
-use crate::records::{Lock, Session, from_json, to_json};
+use crate::records::{Indexes, Lock, Session, from_json, to_json};
 use crate::{Consistency, Error, ErrorKind, Host};
+
+/// The indexes that `get-or-empty` returns for a missing entry.
+const MISSING: Indexes = Indexes { create: Some(0), modify: Some(0) };
 
 /// What an operation does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
@@ -43,6 +47,8 @@ pub enum Verb {
     /// Reads an entry that must exist.
     #[default]
     Get,
+    /// Reads an entry, which has no value if it is missing.
+    GetOrEmpty,
     /// Reads all entries whose keys begin with the key.
     GetTree,
     /// Requires that the entry has the index.
@@ -59,6 +65,11 @@ impl Verb {
     pub fn is_write(self) -> bool {
         use Verb::{Cas, Delete, DeleteCas, DeleteTree, Lock, Set, Unlock};
         matches!(self, Set | Cas | Lock | Unlock | Delete | DeleteCas | DeleteTree)
+    }
+
+    /// Whether its result is one entry with its value.
+    fn returns_value(self) -> bool {
+        matches!(self, Verb::Get | Verb::GetOrEmpty)
     }
 }
 
@@ -104,8 +115,9 @@ pub type Outcome = Result<Vec<Entry>, Vec<(usize, Refusal)>>;
 #[must_use]
 pub fn large_read(operations: &[Operation]) -> Option<Span> {
     const FEW: usize = 4;
-    let with = |verb| operations.iter().filter(move |operation| operation.verb == verb);
-    with(Verb::GetTree).chain(with(Verb::Get).skip(FEW)).next().map(Operation::span)
+    let trees = operations.iter().filter(|operation| operation.verb == Verb::GetTree);
+    let values = operations.iter().filter(|operation| operation.verb.returns_value());
+    trees.chain(values.skip(FEW)).next().map(Operation::span)
 }
 
 /// Executes one write. Returns whether its condition has held.
@@ -236,9 +248,13 @@ async fn attempt(host: &impl Host, operations: &[Operation]) -> Result<Option<Ou
     let trees = operations.iter().filter(|operation| operation.verb == Verb::GetTree);
     let mut success: Vec<_> = trees.map(|operation| ops::get(operation.span().range())).collect();
     check_answer(host, operations, outcome.as_deref().unwrap_or_default()).await?;
-    success.extend(draft.writes());
+    success.extend(fit::grouped(draft.writes(), compare.len(), success.len()));
     if !permission.failure.is_empty() {
-        success.push(ops::nested(permission));
+        success.push(ops::nested(permission.clone()));
+        if !fit::fits(compare.len(), &success) {
+            success.pop();
+            host.txn(permission).await?;
+        }
     }
     let response = host.txn(ops::txn(compare, success)).await?;
     if !response.succeeded {
@@ -379,12 +395,12 @@ fn evaluate(
                     draft.tree(&operation.key, stored.iter().filter_map(Entry::decode).collect()),
                 );
             }
-            Ok(Some(entry)) if operation.verb == Verb::Get => results.push(entry),
+            Ok(Some(entry)) if operation.verb.returns_value() => results.push(entry),
             Ok(Some(entry)) => results.push(Entry { value: Bytes::new(), ..entry }),
             Ok(None) => {}
         }
     }
-    for entry in &mut results {
+    for entry in results.iter_mut().filter(|entry| entry.indexes != MISSING) {
         entry.indexes.resolve(revision);
     }
     if refusals.is_empty() { Ok(results) } else { Err(refusals) }

@@ -1,5 +1,6 @@
 //! The JSON bodies of requests.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -83,13 +84,13 @@ pub(super) fn txn(body: &[u8], limits: &Limits) -> Result<Call, Error> {
         }
         let name: String = fields.take("verb")?;
         let verb = serde_json::from_value(name.as_str().into()).ok();
+        // The command `base64` breaks lines, and Consul ignores that.
+        let mut value: String = fields.take("value")?;
+        value.retain(|character| !matches!(character, '\r' | '\n'));
         let operation = Operation {
             verb: verb.unwrap_or_default(),
             key: fields.take("key")?,
-            value: BASE64_STANDARD
-                .decode(fields.take::<String>("value")?)
-                .map_err(malformed)?
-                .into(),
+            value: BASE64_STANDARD.decode(value).map_err(malformed)?.into(),
             flags: fields.take("flags")?,
             index: fields.take("index")?,
             session: fields.take("session")?,
@@ -141,6 +142,16 @@ fn locality(fields: &mut Fields) -> Result<Option<Box<Locality>>, Error> {
     Ok(Some(Box::new(locality)))
 }
 
+fn endpoints(fields: &mut Fields) -> Result<BTreeMap<String, Endpoint>, Error> {
+    let mut endpoints = BTreeMap::new();
+    for (tag, mut given) in fields.named_objects("taggedaddresses")? {
+        let endpoint = Endpoint { address: given.take("address")?, port: given.take("port")? };
+        given.finish()?;
+        endpoints.insert(tag, endpoint);
+    }
+    Ok(endpoints)
+}
+
 fn service(fields: &mut Fields, name: String) -> Result<Service, Error> {
     let weights = fields.object("weights")?.map(weights);
     let service = Service {
@@ -150,7 +161,7 @@ fn service(fields: &mut Fields, name: String) -> Result<Service, Error> {
         port: fields.take("port")?,
         tags: fields.take("tags")?,
         meta: fields.take("meta")?,
-        tagged_addresses: fields.take("taggedaddresses")?,
+        tagged_addresses: endpoints(fields)?,
         locality: locality(fields)?,
         weights: weights.transpose()?.unwrap_or_default(),
         enable_tag_override: fields.take("enabletagoverride")?,

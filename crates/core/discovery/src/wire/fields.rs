@@ -1,6 +1,7 @@
 //! Reads a JSON object as Consul does: the case of a name does not matter, and `null` is like a missing field.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -14,6 +15,18 @@ pub(super) fn malformed(reason: impl Display) -> Error {
     ErrorKind::Invalid.because(format!("Request decode failed: {reason}"))
 }
 
+/// This object asks for a proxy of the service mesh even if it is empty. Clients omit it unless they want one.
+const SIDECAR: &str = "sidecarservice";
+
+fn normal_name(name: &str) -> String {
+    name.to_lowercase().replace('_', "")
+}
+
+fn is_unused_field(name: &str, value: &Value) -> bool {
+    let is_request = value.is_object() && normal_name(name) == SIDECAR;
+    !is_request && is_unused(value)
+}
+
 /// Whether a value is null, false, zero or empty. Clients send such values for the fields that they do not use, also for those of later
 /// versions of Consul.
 pub(super) fn is_unused(value: &Value) -> bool {
@@ -23,7 +36,7 @@ pub(super) fn is_unused(value: &Value) -> bool {
         Value::Number(number) => number.as_u64() == Some(0),
         Value::String(text) => text.is_empty() || text == "0s",
         Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.values().all(is_unused),
+        Value::Object(fields) => fields.iter().all(|(name, value)| is_unused_field(name, value)),
     }
 }
 
@@ -43,13 +56,27 @@ impl Fields {
             _ => return Err(malformed("expected an object")),
         };
         let present = fields.into_iter().filter(|(_, value)| !value.is_null());
-        Ok(Self(
-            present.map(|(name, value)| (name.to_lowercase().replace('_', ""), value)).collect(),
-        ))
+        let mut named = BTreeMap::new();
+        for (name, value) in present {
+            // Of two spellings of a field, only one may be in use.
+            match named.entry(normal_name(&name)) {
+                Entry::Vacant(free) => {
+                    free.insert(value);
+                }
+                Entry::Occupied(other) if is_unused(&value) || *other.get() == value => {}
+                Entry::Occupied(mut other) if is_unused(other.get()) => {
+                    other.insert(value);
+                }
+                Entry::Occupied(_) => {
+                    return Err(malformed(format_args!("the field {name:?} has two values")));
+                }
+            }
+        }
+        Ok(Self(named))
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        self.0.values().all(is_unused)
+        self.0.iter().all(|(name, value)| is_unused_field(name, value))
     }
 
     /// Takes a field. A missing one has the default.
@@ -69,6 +96,12 @@ impl Fields {
 
     pub(super) fn objects(&mut self, name: &str) -> Result<Vec<Self>, Error> {
         self.take::<Vec<Value>>(name)?.into_iter().map(Self::of).collect()
+    }
+
+    /// Takes an object of objects, whose names are data and keep their case.
+    pub(super) fn named_objects(&mut self, name: &str) -> Result<Vec<(String, Self)>, Error> {
+        let all = self.take::<BTreeMap<String, Value>>(name)?.into_iter();
+        all.map(|(name, value)| Ok((name, Self::of(value)?))).collect()
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&Value> {
@@ -94,7 +127,8 @@ impl Fields {
     /// Fails if a remaining field is in use, because Quorate would silently ignore it.
     pub(super) fn finish(self) -> Result<(), Error> {
         let is_neutral = |name: &str, value: &Value| {
-            is_unused(value) || (matches!(name, "namespace" | "partition") && value == "default")
+            is_unused_field(name, value)
+                || (matches!(name, "namespace" | "partition") && value == "default")
         };
         let Some((name, _)) = self.0.iter().find(|(name, value)| !is_neutral(name, value)) else {
             return Ok(());
@@ -108,8 +142,8 @@ impl Fields {
                 "checks with UDP, H2PING or OSService: use HTTP, TCP, GRPC or TTL",
             ),
             "sessionname" => Error::unsupported("checks that follow a session"),
-            "kind" | "proxy" | "connect" | "ai" | "exposedport" => {
-                Error::unsupported("the service mesh")
+            "kind" | "proxy" | "connect" | SIDECAR | "ai" | "exposedport" => {
+                Error::unsupported(&format!("the service mesh: remove the field {name:?}"))
             }
             "socketpath" => Error::unsupported("instances with a SocketPath"),
             "ports" => Error::unsupported("instances with several Ports: register one for each"),

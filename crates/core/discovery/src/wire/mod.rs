@@ -168,6 +168,17 @@ pub fn sender_in(query: &str, limits: &Limits) -> Result<Sender, Error> {
     Ok(Options::parse(query, limits)?.sender())
 }
 
+/// Checks the value of the header that names the namespace or the partition of a request.
+///
+/// # Errors
+/// Unless it is empty or `default`. The request would otherwise read or change the data of all other clients.
+pub fn check_scope(header: &str, value: &[u8]) -> Result<(), Error> {
+    if matches!(value, b"" | b"default") {
+        return Ok(());
+    }
+    Err(Error::unsupported(&format!("the header {header} unless it is default: use keyspaces")))
+}
+
 fn check_key(key: &str, limits: &Limits) -> Result<(), Error> {
     let max = limits.key_bytes_max;
     if key.len() > max {

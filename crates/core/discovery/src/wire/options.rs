@@ -3,14 +3,39 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use percent_encoding::percent_decode_str;
+
 use super::Sender;
 use crate::ErrorKind::{Invalid, Rejected};
 use crate::{Error, Limits, duration};
 
 /// Options of Consul that change an answer, and that Quorate lacks. It ignores hints such as `near` and `cached`. Like Consul, it also
 /// ignores names that mean nothing.
-const UNSUPPORTED: [&str; 7] =
-    ["ns", "partition", "peer", "sameness-group", "hash", "connect", "ingress"];
+const UNSUPPORTED: [&str; 8] =
+    ["ns", "partition", "peer", "sameness-group", "sg", "hash", "connect", "ingress"];
+
+/// Options that are only shown to people. JSON can only show text, so invalid bytes in them become U+FFFD, as in Consul's answers.
+const FOR_PEOPLE: [&str; 2] = ["note", "reason"];
+
+/// Whether one of the [`UNSUPPORTED`] options changes nothing with this value.
+fn is_neutral(name: &str, value: &str) -> bool {
+    match name {
+        // Without a value, these are true.
+        "connect" | "ingress" => go_bool(value) == Some(false),
+        "ns" | "partition" => matches!(value, "" | "default"),
+        _ => value.is_empty(),
+    }
+}
+
+/// Refuses bytes that the parser would replace, because the option would then select something else.
+fn check_encoding(query: &str) -> Result<(), Error> {
+    for (name, value) in query.split('&').filter_map(|option| option.split_once('=')) {
+        if !FOR_PEOPLE.contains(&name) && percent_decode_str(value).decode_utf8().is_err() {
+            return Err(Invalid.because(format!("the option {name:?} is not UTF-8")));
+        }
+    }
+    Ok(())
+}
 
 /// Parses a boolean as Go does.
 pub(crate) fn go_bool(text: &str) -> Option<bool> {
@@ -30,10 +55,9 @@ impl<'a> Options<'a> {
         if all.len() > max {
             return Err(Error::over_limit("the number of options", "options_max", max));
         }
+        check_encoding(query)?;
         for (name, value) in &all {
-            let is_neutral =
-                value.is_empty() || (matches!(&**name, "ns" | "partition") && value == "default");
-            if UNSUPPORTED.contains(&&**name) && !is_neutral {
+            if UNSUPPORTED.contains(&&**name) && !is_neutral(name, value) {
                 return Err(Error::unsupported(&format!("the option {name:?}")));
             }
         }

@@ -223,3 +223,87 @@ fn a_filter_is_refused_before_it_takes_too_long() {
     let longer = try_call(world, "GET catalog/services?filter=a+in+ServiceTags+or+ServicePort==1");
     assert!(longer.unwrap_err().message.contains("filter_work_bytes_max"));
 }
+
+#[test]
+fn a_request_is_refused_if_dropping_a_part_would_change_its_result() {
+    use ErrorKind::{Invalid, Unsupported};
+    let world = &World::new(Limits::default());
+    let register = |fields: &str| format!("PUT agent/service/register {{'Name':'s',{fields}}}");
+    let in_catalog = "PUT catalog/register {'Node':'n','Address':'a','Service':{'Service':'s',%}}";
+    for (line, kind) in [
+        (register("'Connect':{'SidecarService':{}}"), Unsupported),
+        (register("'connect':{'sidecar_service':{'Port':0}}"), Unsupported),
+        (in_catalog.replace('%', "'Connect':{'SidecarService':{}}"), Unsupported),
+        (register("'Connect':{'Native':true}"), Unsupported),
+        (register("'Kind':'connect-proxy'"), Unsupported),
+        (register("'Proxy':{'Expose':{'Checks':true}}"), Unsupported),
+        (register("'Port':1,'port':2"), Invalid),
+        (register("'TaggedAddresses':{'wan':{'Host':'a'}}"), Invalid),
+        ("GET health/service/s?ingress".to_owned(), Unsupported),
+        ("GET health/service/s?sg=group".to_owned(), Unsupported),
+        ("GET kv/?keys&separator=%FF".to_owned(), Invalid),
+    ] {
+        assert_eq!(try_call(world, &line).unwrap_err().kind, kind, "{line}");
+    }
+    assert_eq!(world.revision(), 1);
+
+    let empty = "'Kind':'','Proxy':{'MeshGateway':{},'Expose':{}},'Connect':{'Native':false,'SidecarService':null}";
+    call(world, &in_catalog.replace('%', empty));
+    call(world, &register(&format!("{empty},'Port':0,'port':2,'Check':{{'TTL':'1h'}}")));
+    call(world, "PUT agent/check/pass/service:s?note=%FF");
+    call(world, &register("'ID':'t','TaggedAddresses':{'Wan':{'ADDRESS':'far'}}"));
+    let found = call(world, "GET health/service/s?ingress=false");
+    assert!(found.contains(r#""Wan":{"Address":"far""#), "{found}");
+    assert!(found.contains(r#""Port":2"#), "{found}");
+}
+
+/// Runs a transaction. Each operation is a verb, a key and further fields. Returns the results.
+fn txn(world: &World, operations: &[(&str, String, &str)]) -> Vec<serde_json::Value> {
+    let encode = |(verb, key, fields): &(&str, String, &str)| {
+        format!("{{'KV':{{{fields}'Verb':'{verb}','Key':'{key}'}}}}")
+    };
+    let list: Vec<_> = operations.iter().map(encode).collect();
+    let answer = call(world, &format!("PUT txn [{}]", list.join(",")));
+    let answer: serde_json::Value = serde_json::from_str(&answer).unwrap();
+    answer["Results"].as_array().unwrap().iter().map(|result| result["KV"].clone()).collect()
+}
+
+#[test]
+fn get_or_empty_returns_a_missing_key_without_a_value() {
+    let world = &World::new(Limits::default());
+    let get = || ("get-or-empty", "a".to_owned(), "");
+    let missing = serde_json::json!({
+        "LockIndex": 0, "Key": "a", "Flags": 0, "Value": null, "CreateIndex": 0, "ModifyIndex": 0,
+    });
+    // Vault sends this to learn whether it may use transactions.
+    assert_eq!(txn(world, &vec![get(); 128]), vec![missing.clone(); 128]);
+    let results = txn(world, &[get(), ("set", "a".to_owned(), r"'Value':'/wCA\nQQ==',"), get()]);
+    assert_eq!(results[0], missing);
+    assert_eq!(results[2]["Value"], "/wCAQQ==");
+    assert_eq!(txn(world, &[get()])[0], results[2]);
+}
+
+#[test]
+fn large_transactions_fit_the_limits_of_the_keyspace() {
+    let world = &World::new(Limits::default());
+    let each = |verb, count, fields| -> Vec<_> {
+        (0..count).map(|number| (verb, format!("t/{number:03}"), fields)).collect()
+    };
+    let session = format!("'Session':'{}',", call(world, "PUT session/create"));
+    let delete_tree = [("delete-tree", "t/".to_owned(), "")];
+    let mut partly_unchanged = each("set", 128, "");
+    partly_unchanged[0].2 = "'Flags':1,";
+    for (operations, keys) in [
+        (each("set", 128, ""), 128),
+        (partly_unchanged, 128),
+        ([each("get-or-empty", 64, ""), each("delete", 64, "")].concat(), 64),
+        ([&delete_tree[..], &each("set", 125, "")].concat(), 125),
+        (each("lock", 63, &session), 125),
+        (each("unlock", 63, &session), 125),
+    ] {
+        let before = world.revision();
+        txn(world, &operations);
+        assert_eq!(world.revision(), before + 1);
+        assert_eq!(world.stored(Span::prefix(layout::KV)).len(), keys);
+    }
+}

@@ -81,6 +81,8 @@ pub(crate) const KNOWN_HEADERS: &[&str] = &[
     // Only the JSON gateway reads this header.
     JSON_KEYSPACE,
     consul::REQUEST_HEADER,
+    consul::SCOPE_HEADERS[0],
+    consul::SCOPE_HEADERS[1],
 ];
 const _: () = assert!(KNOWN_HEADERS.len() <= http2::KNOWN_HEADERS_MAX);
 const CONTENT_TYPE: usize = 0;

@@ -124,7 +124,8 @@ pub(super) fn odd_calls() -> Vec<Call> {
     for bytes in [512 * 1024, 512 * 1024 + 1] {
         calls.push(Call::new("PUT", "kv/large", "x".repeat(bytes)));
     }
-    for count in [64, 65] {
+    // Consul 1.7 allows 64 operations. Later versions and Quorate allow 128.
+    for count in [64, 129] {
         let set = |number| json!({"KV": {"Verb": "set", "Key": format!("many/{number}")}});
         calls.push(Call::new("PUT", "txn", (0..count).map(set).collect::<Value>()));
     }

@@ -449,3 +449,44 @@ fn only_an_empty_list_wakes_for_any_entry() -> Result<()> {
     ensure!(empty.receive()?.json[0]["Key"] == "config/application/d");
     wait_for_waiters(&site, 0, 1)
 }
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_user_has_128_operations_in_a_split_keyspace() -> Result<()> {
+    let mut site = Site::start(1, &[])?;
+    site.run("range split --yes /consul/kv/t/040; range split --yes /consul/kv/t/100")?;
+    site.enable_users()?;
+    let token =
+        site.add_user("app", &["readwrite /consul/kv/t/", "readwrite /consul/sessions/"])?;
+    let mut client = site.client(0).with_token(&token);
+    let id = session(&mut client, &json!({}))?;
+    let each = |verb: &str, count: usize| -> Vec<Value> {
+        let keys = (0..count).map(|number| format!("t/{number:03}"));
+        keys.map(|key| json!({"KV": {"Verb": verb, "Key": key, "Value": "/wA=", "Session": id}}))
+            .collect()
+    };
+    // The second round changes nothing.
+    for verb in ["get-or-empty", "set", "set", "get-or-empty"] {
+        let answer = client.write("txn", json!(each(verb, 128)))?;
+        ensure!(answer["Results"].as_array().map(Vec::len) == Some(128), "{verb}: {answer}");
+    }
+    refused(client.put("txn", json!(each("set", 129))), 413, "(129 > 128)")?;
+    refused(client.put("txn", json!(each("lock", 128))), 413, "--max-txn-ops")?;
+
+    let delete_tree = vec![json!({"KV": {"Verb": "delete-tree", "Key": "t/"}})];
+    client.write("txn", json!([delete_tree, each("set", 120)].concat()))?;
+    ensure!(client.read("kv/t/?keys")?.as_array().map(Vec::len) == Some(120));
+    ensure!(client.read("kv/t/119")?[0]["Value"] == "/wA=");
+    Ok(())
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_header_cannot_select_another_namespace_or_partition() -> Result<()> {
+    let site = Site::start(1, &[])?;
+    for header in ["X-Consul-Namespace", "X-Consul-Partition"] {
+        refused(site.client(0).with_header(header, "team").put("kv/a", "v"), 501, "keyspaces")?;
+        site.client(0).with_header(header, "default").write("kv/a", "v")?;
+    }
+    Ok(())
+}
