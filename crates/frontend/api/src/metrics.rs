@@ -29,6 +29,26 @@ use crate::version::{API_VERSION, CLUSTER_VERSION};
 /// send any text.
 const CLIENT_VERSIONS_MAX: usize = 64;
 
+/// The names of all codes of gRPC except OK.
+const ERROR_CODES: [&str; 16] = [
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
 const HEALTH_SUCCESS: &str = "The total number of successful health checks";
 const HEALTH_FAILURES: &str = "The total number of failed health checks";
 const SLOW_REQUESTS: &str = "Calls that took longer than the limit for the log";
@@ -466,7 +486,8 @@ impl ProcessGauges {
     }
 }
 
-/// Creates the counters of all methods. The counters of failed calls are created when a call fails for the first time.
+/// Creates the counters of all methods. Those for the errors of etcd's methods begin at 0, as in etcd, because `rate()` misses the first
+/// errors of a new series. Quorate's own methods get theirs with their first error, which saves more than a thousand series.
 fn call_counters(
     r: &mut Registry,
     extensive: bool,
@@ -500,6 +521,11 @@ fn call_counters(
             Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.000_1, 2.0, 18)));
         register(r, "grpc_server_handling_seconds", "Time calls took on the server", family)
     });
+    for call in Call::ALL.iter().filter(|call| !call.is_extension()) {
+        for code in ERROR_CODES {
+            drop(handled.get_or_create(&outcome_of(*call, code)));
+        }
+    }
     let calls = Call::ALL
         .iter()
         .map(|call| {
@@ -616,6 +642,7 @@ mod tests {
             "# TYPE grpc_server_started_total counter",
             "grpc_server_started_total{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"} 1",
             "grpc_server_handled_total{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\",grpc_code=\"ResourceExhausted\"} 1",
+            "grpc_server_handled_total{grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Lease\",grpc_method=\"LeaseKeepAlive\",grpc_code=\"Unavailable\"} 0",
             "# TYPE grpc_server_handling_seconds histogram",
             "etcd_server_client_requests_total{type=\"unary\",client_api_version=\"3.5.1\"} 2",
             "# TYPE etcd_server_health_success untyped",

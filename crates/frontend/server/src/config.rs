@@ -67,7 +67,7 @@ impl Default for ServerConfig {
             listen_metrics_urls: Vec::new(),
             consul: consul::ConsulConfig::default(),
             metrics_on_client_urls: true,
-            public_version: false,
+            public_version: true,
             process_bytes_max: u64::MAX,
             read_bytes_per_s_min: 512 << 10,
             tls: None,
@@ -79,6 +79,8 @@ impl Default for ServerConfig {
                 // A request that waits for memory must neither hold much, nor block the other streams of its connection.
                 stream_window_bytes: FIRST_WINDOW_BYTES,
                 connection_window_bytes: 1 << 30,
+                // The memory for clients bounds the queued responses. A large list must not fail the other calls of its connection.
+                queued_bytes_max: usize::MAX,
                 known_headers: KNOWN_HEADERS,
                 keep_other_headers: false,
                 indexed_fields: INDEXED_FIELDS,

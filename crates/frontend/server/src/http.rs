@@ -402,7 +402,7 @@ async fn page_or_error(
         (None, "/version") => match require(keyspace, client, head, Need::User).await {
             Ok(()) => version(),
             Err(failure) => {
-                let hint = "send a token, or start the member with --public-version";
+                let hint = "send a token, or start the member without --public-version=false";
                 error_page(StatusCode::UNAUTHORIZED, &format!("{}; {hint}", failure.message))
             }
         },

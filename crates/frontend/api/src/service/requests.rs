@@ -80,8 +80,14 @@ async fn run<T: Send + 'static>(
                 Meter::default()
             };
             context.enter(Phase::Commit);
+            let asks_about_lease =
+                matches!(command.request, Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_));
             let response = match keyspace.batcher.execute(command).await {
                 Ok(response) => response,
+                // As in etcd. A write keeps its timeout, because "no leader" tells clients that they may repeat a request.
+                Err(Error::Timeout) if asks_about_lease && !keyspace.has_leader() => {
+                    return Err(Error::NoLeader.into());
+                }
                 Err(error) => return Err(super::guards::count_refusal(context, error)),
             };
             context.record.note_lease(&context.api.attribution, &response);

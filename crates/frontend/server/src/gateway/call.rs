@@ -39,7 +39,8 @@ impl<S: Source> JsonRequests<S> {
 
     /// Receives the request of a call that has only one. As in etcd, invalid JSON is reported before the call begins.
     pub(super) async fn receive_only(&mut self) -> Result<(), Failure> {
-        self.only = self.types.encode(self.values.next().await?.unwrap_or_else(|| json!({})))?;
+        let value = self.values.next(&self.types).await?;
+        self.only = self.types.encode(value.unwrap_or_else(|| json!({})))?;
         self.charge.set(self.only.len());
         Ok(())
     }
@@ -57,7 +58,7 @@ impl<S: Source + 'static> Requests for JsonRequests<S> {
 
     async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
         self.values
-            .next()
+            .next(&self.types)
             .await?
             .map(|value| self.check_size(self.types.encode(value)?))
             .transpose()

@@ -11,7 +11,7 @@ use prost::Message as _;
 use prost_reflect::{DeserializeOptions, DynamicMessage, Kind, MessageDescriptor};
 use serde_json::Value;
 
-use super::{invalid, large};
+use super::{invalid, large, repeats};
 use crate::grpc::frame::Source;
 
 /// The message types of a method.
@@ -137,8 +137,8 @@ impl<S: Source> Values<S> {
         Values { body, buffer: BytesMut::new(), object: ObjectEnd::default(), bytes_max, account }
     }
 
-    /// Returns the next object, or `None` at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<Value>, Failure> {
+    /// Returns the next request, or `None` at the end.
+    pub(super) async fn next(&mut self, types: &Types) -> Result<Option<Value>, Failure> {
         loop {
             let end = self.object.find(&self.buffer);
             if end.unwrap_or(self.buffer.len()) > self.bytes_max {
@@ -160,7 +160,9 @@ impl<S: Source> Values<S> {
                 let bytes = bounded::json::decoded_bytes(&text);
                 let (value, _charge) =
                     self.account.expand(bytes, || serde_json::from_slice(&text))?;
-                return value.map(Some).map_err(invalid);
+                let value = value.map_err(invalid)?;
+                repeats::refuse(&text, &types.request).map_err(invalid)?;
+                return Ok(Some(value));
             }
             match self.body.chunk().await {
                 Some(chunk) => self.buffer.extend_from_slice(&chunk?),
@@ -194,12 +196,16 @@ mod tests {
         let parts = Parts([r#"{"a": {"b":"}\"#, r#"""#, r#"}"}"#, "} \n{", "}", "  "].into());
         let budget = api::budget::Budget::new(1 << 20, &mut Default::default());
         let account = || budget.open(net::Remote::Unix);
+        let put = &Types::of(Call::Put).unwrap();
         let mut values = Values::new(parts, 100, account());
-        assert_eq!(values.next().await.unwrap().unwrap().to_string(), r#"{"a":{"b":"}\"}"}}"#);
-        assert_eq!(values.next().await.unwrap().unwrap().to_string(), "{}");
-        assert!(values.next().await.unwrap().is_none());
+        assert_eq!(values.next(put).await.unwrap().unwrap().to_string(), r#"{"a":{"b":"}\"}"}}"#);
+        assert_eq!(values.next(put).await.unwrap().unwrap().to_string(), "{}");
+        assert!(values.next(put).await.unwrap().is_none());
         for bad in ["{\"a\":", "x", "{\"a\":\"0123456789\"}"] {
-            assert!(Values::new(Parts([bad].into()), 10, account()).next().await.is_err(), "{bad}");
+            assert!(
+                Values::new(Parts([bad].into()), 10, account()).next(put).await.is_err(),
+                "{bad}"
+            );
         }
     }
 

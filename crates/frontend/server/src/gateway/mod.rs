@@ -5,6 +5,7 @@
 //! uses the library grpc-gateway.
 //!
 //! - `json` and `large`: convert messages
+//! - `repeats`: refuses a request that has a field twice
 //! - `call`: the requests and responses of a call, as the API needs them
 //!
 //! A call with a single response returns it as one JSON object. A stream returns one object per line: `{"result":...}`
@@ -14,6 +15,7 @@
 mod call;
 mod json;
 mod large;
+mod repeats;
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use keyspace::Request;
 use node::Handle;
 use proto::etcdserverpb as pb;
-use proto::method::{kv, lock, maintenance};
+use proto::method::{kv, lease, lock, maintenance};
 use proto::v3lockpb::{LockRequest, LockResponse};
 use server::{AuditLog, AuditRecord, ServerConfig};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -53,6 +53,19 @@ async fn client_that_requires_a_leader_gets_an_error_without_one() {
     test.node.keyspace("default").await;
     put(&test.client, "a", "1").await;
     assert_eq!(revisions(&mut patient, 1).await, [2]);
+}
+
+#[tokio::test]
+async fn a_lease_call_that_finds_no_leader_says_so_but_a_write_times_out() {
+    let (test, mut peer) = start_pair(SHORT_TIMEOUT).await;
+    lose_leader(&test, &mut peer).await;
+    let no_leader = Err((14, "etcdserver: no leader".to_owned()));
+    let renewals = test.client.stream(lease::KEEP_ALIVE, &pb::LeaseKeepAliveRequest { id: 1 });
+    assert_eq!(renewals.await.end().await, no_leader);
+    let question = pb::LeaseTimeToLiveRequest { id: 1, keys: false };
+    assert_eq!(test.client.unary::<()>(lease::TIME_TO_LIVE, &question).await, no_leader);
+    let revoked = test.client.unary::<()>(lease::REVOKE, &pb::LeaseRevokeRequest { id: 1 }).await;
+    assert_eq!(revoked, Err((14, "etcdserver: request timed out".to_owned())));
 }
 
 #[tokio::test]

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::client::{Client, framed};
-use crate::support::TestNode;
+use crate::support::{TestNode, enable_auth};
 use proto::etcdserverpb as pb;
-use proto::method::{kv, watch};
+use proto::method::{kv, lease, watch};
 use server::{Server, ServerConfig};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -131,6 +131,52 @@ async fn client_receives_a_goaway_before_the_socket_is_closed() {
     });
     assert_eq!(ended.await, Err("closed"));
     assert_eq!(code, Some(1), "PROTOCOL_ERROR");
+}
+
+/// Sends `frames`, and then a get on the stream `last`, which must succeed.
+async fn get_after(address: SocketAddr, frames: &[u8], last: u32) {
+    let mut bytes = [PREFACE, &frame(4, 0, 0, &[]), frames].concat();
+    bytes.extend(frame(1, 4, last, &call(kv::RANGE, "h")));
+    bytes.extend(frame(0, 1, last, &range()));
+    let mut socket = TcpStream::connect(address).await.unwrap();
+    socket.write_all(&bytes).await.unwrap();
+    let answered = read_until(&mut socket, |kind, stream, _| {
+        assert_ne!(kind, 7, "GOAWAY");
+        kind == 0 && stream == last
+    });
+    answered.await.unwrap();
+}
+
+/// The Go client ends each `KeepAliveOnce` and each short watch with a reset.
+#[tokio::test]
+async fn resets_and_pings_fail_no_other_call() {
+    const COUNT: u32 = 15_000;
+    let (_node, _server, address) = server().await;
+    let mut frames = Vec::new();
+    for (number, path) in (0..COUNT).zip([lease::KEEP_ALIVE, watch::WATCH].into_iter().cycle()) {
+        frames.extend(frame(1, 4, 2 * number + 1, &call(path, "h")));
+        frames.extend(frame(3, 0, 2 * number + 1, &[0, 0, 0, 8]));
+    }
+    get_after(address, &frames, 2 * COUNT + 1).await;
+    get_after(address, &frame(6, 0, 0, &[0; 8]).repeat(3000), 1).await;
+}
+
+#[tokio::test]
+async fn the_version_needs_no_login() {
+    let (node, _server, address) = server().await;
+    enable_auth(&node.keyspace("default").await).await;
+    let page = http1(address, "GET /version HTTP/1.0\r\n\r\n").await;
+    assert!(page.contains(" 200 ") && page.contains("etcdcluster"), "{page}");
+}
+
+#[tokio::test]
+async fn json_with_a_repeated_field_is_refused() {
+    let (_node, _server, address) = server().await;
+    let body = r#"{"key":"YQ==","key":"Yg=="}"#;
+    let request =
+        format!("POST /v3/kv/put HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    let page = http1(address, &request).await;
+    assert!(page.contains(" 400 ") && page.contains("duplicate field"), "{page}");
 }
 
 async fn http1(address: SocketAddr, request: &str) -> String {
