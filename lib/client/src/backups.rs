@@ -24,7 +24,7 @@ impl Client {
         self.backup_targets(None).await?;
         let limit = self.config().request_timeout.max(PROBE_TIMEOUT);
         let response = self.call_within(Safety::Write, method::CONFIGURE, request, limit).await;
-        response.map(|pb::BackupTargets { targets }| targets)
+        response.map(|pb::BackupTargets { targets, .. }| targets)
     }
 
     /// Returns the target of a keyspace if that is backed up, and otherwise all targets.
@@ -35,8 +35,18 @@ impl Client {
         &self,
         keyspace: Option<&str>,
     ) -> crate::Result<Vec<pb::BackupTarget>> {
-        let response = self.call(Safety::Read, method::TARGET_LIST, &request_for(keyspace)).await;
-        response.map(|pb::BackupTargets { targets }| targets)
+        Ok(self.backup_archives(keyspace).await?.targets)
+    }
+
+    /// Like [`Client::backup_targets`], but also returns the archives that may have earlier moments.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn backup_archives(
+        &self,
+        keyspace: Option<&str>,
+    ) -> crate::Result<pb::BackupTargets> {
+        self.call(Safety::Read, method::TARGET_LIST, &request_for(keyspace)).await
     }
 
     /// Begins to list the chains of one keyspace, or of all.
