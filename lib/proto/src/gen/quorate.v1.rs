@@ -106,8 +106,15 @@ pub struct BackupTargets {
     /// At most 256.
     #[prost(message, repeated, tag = "1")]
     pub targets: ::prost::alloc::vec::Vec<BackupTarget>,
+    /// The other archives of the cluster, which may have earlier moments: the remaining targets, and then the former ones, the latest first.
+    /// Some of these archives may not exist. Only BackupTargetList returns this field and the next one.
+    #[prost(message, repeated, tag = "2")]
+    pub earlier: ::prost::alloc::vec::Vec<BackupTarget>,
+    /// Whether the request names a keyspace that is backed up, so that "targets" has only its target.
+    #[prost(bool, tag = "3")]
+    pub is_backed_up: bool,
 }
-/// A location to which the cluster writes.
+/// A location to which the cluster writes, or has written.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupTarget {
     /// The store.
@@ -125,6 +132,9 @@ pub struct BackupTarget {
     /// The number of keyspaces whose own target it is.
     #[prost(uint64, tag = "5")]
     pub keyspaces: u64,
+    /// Only for a former target, which has no policy: when the cluster has left it, in seconds since 1970. 0: unknown.
+    #[prost(uint64, optional, tag = "6")]
+    pub ended_s: ::core::option::Option<u64>,
 }
 /// Selects a state in a backup.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2643,4 +2653,7 @@ pub struct TimelinesResponse {
     /// The active cluster version. A standby must not have an earlier one.
     #[prost(uint32, tag = "5")]
     pub cluster_version: u32,
+    /// Whether its backup is encrypted, so that the backup of a standby must be, too. Only the role root gets it.
+    #[prost(bool, tag = "6")]
+    pub has_encrypted_backup: bool,
 }
