@@ -95,6 +95,17 @@ pub enum DataDirError {
         /// The confirmed version.
         source: Unsupported,
     },
+    /// The directory has the format of a build from before the first release.
+    #[error(
+        "a development build from before Quorate 0.1.0 has written the data directory {}, and no release reads its format. The directory \
+         is unchanged. Start that build, run `quorate backup save DIR` with it, and then `quorate backup restore --all --from DIR \
+         --accept-privileges` in a new cluster: see \"Development builds\" in docs/guides/backups.md",
+        .path.display()
+    )]
+    DevelopmentBuild {
+        /// The directory.
+        path: PathBuf,
+    },
     /// A side file is corrupt.
     #[error("{} is corrupt: {what}", .path.display())]
     Corrupted {
@@ -117,7 +128,10 @@ impl DataDirError {
     /// Whether the directory needs another release.
     #[must_use]
     pub fn is_of_other_release(&self) -> bool {
-        matches!(self, Self::Version { .. } | Self::Confirmed { .. })
+        matches!(
+            self,
+            Self::Version { .. } | Self::Confirmed { .. } | Self::DevelopmentBuild { .. }
+        )
     }
 }
 
@@ -245,7 +259,7 @@ pub fn lock<D: Disk>(disk: &D, dir: &Path) -> Result<D::Lock, DataDirError> {
 /// Reads the owner and the version of a data directory; `None` if it is new.
 ///
 /// # Errors
-/// `Version`, `Confirmed`, `Corrupted` or `Io`.
+/// `Version`, `Confirmed`, `DevelopmentBuild`, `Corrupted` or `Io`.
 pub fn read_owner<D: Disk>(
     disk: &D,
     dir: &Path,

@@ -28,6 +28,9 @@ use crate::data_dir::{self, DataDirError};
 /// The maximum size of a side file. The largest has a line for each member that the cluster has ever had.
 const BYTES_MAX: usize = 64 << 20;
 
+/// How the identity begins that builds before the first release wrote.
+const DEVELOPMENT_TITLE: &[u8] = b"quorate data directory\nformat ";
+
 /// The length of the last line.
 const CHECKSUM_BYTES: usize = "checksum 00000000\n".len();
 
@@ -71,6 +74,9 @@ impl<D: Disk> SideFiles<D> {
         let len = usize::try_from(len).ok().filter(|&len| len <= BYTES_MAX);
         let mut bytes = vec![0; len.ok_or_else(|| corrupted("it is too large"))?];
         file.read_at(&mut bytes, 0).map_err(self.failed(name))?;
+        if name == data_dir::IDENTITY && bytes.starts_with(DEVELOPMENT_TITLE) {
+            return Err(DataDirError::DevelopmentBuild { path: self.dir.clone() });
+        }
         let (version, release, content) = split(name, &bytes).map_err(corrupted)?;
         let supported = cluster_version::supported();
         if version > supported.newest {

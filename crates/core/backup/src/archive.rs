@@ -10,7 +10,7 @@ use proto::quorate::v1::KeyspaceCreateRequest;
 
 use crate::format::{Changes, Description, Head, Position, Role};
 use crate::index::Index;
-use crate::names::{Directory, last_component};
+use crate::names::{Directory, is_of_development_build, last_component};
 use crate::walk::Walk;
 use crate::{ArchiveId, BackupError, BaseName, ChainId, Io, RestorePoint, expiry};
 
@@ -144,8 +144,16 @@ impl Archive {
         Ok(listed.into_iter().chain(self.required.keys().cloned()).collect())
     }
 
+    /// Fails if the chains of a keyspace have no released format. All methods for one keyspace check that, too.
+    pub async fn check_format(&self, io: &Io, keyspace: &str) -> Result<(), BackupError> {
+        self.chain_ids(io, keyspace).await.map(drop)
+    }
+
     async fn chain_ids(&self, io: &Io, keyspace: &str) -> Result<BTreeSet<ChainId>, BackupError> {
         let listed = io.directories(&format!("{}/keyspaces/{keyspace}", self.id)).await?;
+        if listed.iter().any(|name| is_of_development_build(name)) {
+            return Err(BackupError::DevelopmentBuild);
+        }
         let required = self.required.get(keyspace).into_iter().flatten().copied();
         Ok(listed.iter().filter_map(|name| name.parse().ok()).chain(required).collect())
     }

@@ -11,6 +11,13 @@ pub enum BackupError {
     /// A later release has written a needed part of this object.
     #[error("backup object {0} {1}, or restore a moment before the upgrade was finalized")]
     Later(String, cluster_version::Unsupported),
+    /// The archive has the layout of a build from before the first release.
+    #[error(
+        "a development build from before Quorate 0.1.0 has written this backup, and no release reads its format. The backup is unchanged. \
+         Restore it with that build, run `quorate backup save DIR` there, and then `quorate backup restore --all --from DIR \
+         --accept-privileges` here: see \"Development builds\" in docs/guides/backups.md"
+    )]
+    DevelopmentBuild,
     /// The archive lacks the keyspace or the moment. The text gives the details.
     #[error("{0}")]
     Absent(String),

@@ -99,6 +99,11 @@ impl FromStr for ChainId {
     }
 }
 
+/// Whether the directory of a chain has a name as builds before the first release gave it: a range, a time and a random number.
+pub(crate) fn is_of_development_build(directory: &str) -> bool {
+    format!("0-{}", directory.replacen('-', "-0-", 1)).parse::<ChainId>().is_ok()
+}
+
 /// The fields in the name of a base. With them, one listing finds the right base for a moment, without reading any object.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct BaseName {
