@@ -1,5 +1,6 @@
 //! Validates URLs and names. An error never repeats a part of a URL, because the user may have put a secret there.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use backup::store::{Location, NAMES_MAX, OBJECT_BYTES_MAX, StoreRequest};
@@ -57,6 +58,25 @@ impl Provider {
         }
     }
 
+    /// Whether a variable in a credentials file has an effect. The URL names the bucket, and `http` has its own settings for connections.
+    pub(crate) fn uses(self, name: &str) -> bool {
+        use object_store::aws::AmazonS3ConfigKey as S3;
+        use object_store::azure::AzureConfigKey as Azure;
+        use object_store::gcp::GoogleConfigKey as Google;
+        // The scheme of the endpoint allows HTTP, too.
+        let is_redundant = name.split_once('_').is_some_and(|(_, rest)| rest == "allow_http");
+        is_redundant
+            || match self {
+                Self::S3 => !matches!(name.parse(), Err(_) | Ok(S3::Client(_) | S3::Bucket)),
+                Self::Google => {
+                    !matches!(name.parse(), Err(_) | Ok(Google::Client(_) | Google::Bucket))
+                }
+                Self::Azure => {
+                    !matches!(name.parse(), Err(_) | Ok(Azure::Client(_) | Azure::ContainerName))
+                }
+            }
+    }
+
     /// How the names of the provider's environment variables begin.
     pub(crate) fn variable_prefix(self) -> &'static str {
         match self {
@@ -86,7 +106,12 @@ impl Address {
             "s3" => Provider::S3,
             "gs" => Provider::Google,
             "az" => Provider::Azure,
-            "file" if location.url.starts_with("file:///") => {
+            "file"
+                if location
+                    .url
+                    .split_once(':')
+                    .is_some_and(|(_, rest)| rest.starts_with("///")) =>
+            {
                 if url.query().is_some() || !location.credentials_file.is_empty() {
                     return Err(LocationError::DirectoryWithOptions);
                 }
@@ -124,6 +149,17 @@ impl BucketAddress {
             }
         }
         Ok(address)
+    }
+}
+
+/// Refuses a URL that gives an option two values, of which only the last would count.
+pub(crate) fn check_repeats(url: &str) -> Result<(), LocationError> {
+    let url = Url::parse(url).map_err(|_| LocationError::UnknownForm)?;
+    let last: BTreeMap<_, _> = url.query_pairs().collect();
+    if url.query_pairs().all(|(option, value)| last[&option] == value) {
+        Ok(())
+    } else {
+        Err(LocationError::RepeatedOption)
     }
 }
 

@@ -38,8 +38,20 @@ impl Access {
     ) -> Result<Self, LocationError> {
         let mut settings = secrets::read_credentials(address.provider, &location.credentials_file)?;
         settings.extend_from_slice(&address.settings);
-        let ca_pem = address.ca_file.as_ref().map(|path| secrets::read_file("ca_file", path));
-        Ok(Self { settings, ca_pem: ca_pem.transpose()? })
+        let ca_pem = address.ca_file.as_ref().map(|path| secrets::read_text("ca_file", path));
+        Ok(Self { settings, ca_pem: ca_pem.transpose()?.map(String::into_bytes) })
+    }
+
+    /// Refuses a key of KMS that would encrypt nothing.
+    pub(crate) fn check_kms_key(&self) -> Result<(), LocationError> {
+        let value =
+            |wanted| self.settings.iter().rfind(|(name, _)| name == wanted).map(|one| &one.1);
+        let uses_kms =
+            value("aws_server_side_encryption").is_some_and(|sse| sse.starts_with("aws:kms"));
+        if value("aws_sse_kms_key_id").is_some() && !uses_kms {
+            return Err(LocationError::UnusedKmsKey);
+        }
+        Ok(())
     }
 }
 
@@ -54,6 +66,7 @@ fn client(address: &BucketAddress, access: &Access) -> Result<Box<dyn Client>, L
             let mut builder = <$builder>::new()
                 .with_http_connector(Transport::new(access.ca_pem.as_deref())?)
                 .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
+            // Only the environment can have other names, because other programs share it.
             for (name, value) in &access.settings {
                 if let Ok(key) = name.parse() {
                     builder = builder.with_config(key, value);

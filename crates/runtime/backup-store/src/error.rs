@@ -26,12 +26,21 @@ pub(crate) enum LocationError {
     InvalidBucket,
     #[error("the URL may only have the options {} and ca_file; {NO_CREDENTIALS}", .known.join(", "))]
     UnknownOption { known: Vec<&'static str> },
+    #[error("the URL gives an option two values: remove one")]
+    RepeatedOption,
+    #[error("sse_kms_key_id has no effect without sse=aws:kms")]
+    UnusedKmsKey,
     #[error("the option {option} {rule}")]
     InvalidOption { option: &'static str, rule: SettingError },
     #[error("the variable {variable} {rule}")]
     InvalidVariable { variable: String, rule: SettingError },
     #[error("the {what} must be an absolute path")]
     RelativePath { what: &'static str },
+    /// It omits the path, because the user may have passed the secret itself instead.
+    #[error(
+        "cannot find the {what}: {cause}. Give the path of a file on this machine, not its contents"
+    )]
+    NoFile { what: &'static str, cause: io::Error },
     #[error("cannot read the {what} {}: {cause}", .path.escape_debug())]
     Unreadable { what: &'static str, path: String, cause: io::Error },
     #[error(
@@ -68,6 +77,12 @@ pub(crate) enum SettingError {
 pub(crate) enum CredentialsError {
     #[error("line {line} must have the form {prefix}NAME=VALUE")]
     NoAssignment { line: usize, prefix: &'static str },
+    #[error(
+        "line {line} has a variable that Quorate does not use: correct its name, or remove it. See docs/reference/object-stores.md"
+    )]
+    UnusedVariable { line: usize },
+    #[error("line {line} gives an earlier variable another value: remove one of them")]
+    RepeatedVariable { line: usize },
     #[error("the value in line {line} {rule}")]
     InvalidValue { line: usize, rule: SettingError },
     #[error("it needs lines of the form {prefix}NAME=VALUE")]

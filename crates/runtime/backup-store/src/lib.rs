@@ -105,7 +105,10 @@ impl Stores for RealStores {
         match Address::of(&location)? {
             Address::Directory(root) => directory::check_root(&root)?,
             Address::Bucket(address) => {
-                Bucket::new(&address, Access::read(&address, &location)?)?;
+                address::check_repeats(&location.url)?;
+                let access = Access::read(&address, &location)?;
+                access.check_kms_key()?;
+                Bucket::new(&address, access)?;
             }
         }
         let key_id = secrets::read_key(&location)?.map_or(0, |key| key.id().get());

@@ -14,14 +14,15 @@ use crate::error::{CredentialsError, LocationError};
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads a small regular file. `what` names its purpose.
-pub(crate) fn read_file(what: &'static str, path: &str) -> Result<Vec<u8>, LocationError> {
+fn read_file(what: &'static str, path: &str) -> Result<Vec<u8>, LocationError> {
     if !Path::new(path).is_absolute() {
         // The error omits the path, because the user may have passed the secret itself instead.
         return Err(LocationError::RelativePath { what });
     }
+    let metadata =
+        std::fs::metadata(path).map_err(|cause| LocationError::NoFile { what, cause })?;
     let read = || {
         // Opening a pipe would block.
-        let metadata = std::fs::metadata(path)?;
         if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
             return Err(io::Error::other("it is not a regular file of at most 1 MiB"));
         }
@@ -30,6 +31,15 @@ pub(crate) fn read_file(what: &'static str, path: &str) -> Result<Vec<u8>, Locat
         Ok(bytes)
     };
     read().map_err(|cause| LocationError::Unreadable { what, path: path.to_owned(), cause })
+}
+
+/// Like [`read_file`], for a file that a person has written.
+pub(crate) fn read_text(what: &'static str, path: &str) -> Result<String, LocationError> {
+    text::file::read_from(&read_file(what, path)?[..]).map_err(|cause| LocationError::Unreadable {
+        what,
+        path: path.to_owned(),
+        cause,
+    })
 }
 
 pub(crate) fn read_key(location: &Location) -> Result<Option<Key>, LocationError> {
@@ -49,7 +59,11 @@ pub(crate) fn read_key(location: &Location) -> Result<Option<Key>, LocationError
 
 fn parse_key(bytes: &[u8]) -> Option<[u8; 32]> {
     let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
-    match bytes.trim_ascii().iter().map(digit).collect::<Option<Vec<u8>>>() {
+    // Random bytes are rarely text.
+    let text = text::file::read_from(bytes).ok();
+    match text.and_then(|text| {
+        text.as_bytes().trim_ascii().iter().map(digit).collect::<Option<Vec<u8>>>()
+    }) {
         Some(digits) if digits.len() == 64 => {
             Some(std::array::from_fn(|index| digits[2 * index] * 16 + digits[2 * index + 1]))
         }
@@ -67,10 +81,9 @@ pub(crate) fn read_credentials(
     if path.is_empty() {
         return from_environment(provider);
     }
-    let bytes = read_file("credentials file", path)?;
-    let text = String::from_utf8_lossy(&bytes);
+    let text = read_text("credentials file", path)?;
     if provider == Provider::Google && text.trim_start().starts_with('{') {
-        return Ok(vec![(GOOGLE_KEY.to_owned(), text.into_owned())]);
+        return Ok(vec![(GOOGLE_KEY.to_owned(), text)]);
     }
     parse_credentials(provider, &text)
         .map_err(|fault| LocationError::InvalidCredentials { path: path.to_owned(), fault })
@@ -105,7 +118,7 @@ fn from_environment(provider: Provider) -> Result<Vec<Setting>, LocationError> {
 
 fn parse_credentials(provider: Provider, text: &str) -> Result<Vec<Setting>, CredentialsError> {
     let prefix = provider.variable_prefix();
-    let mut settings = Vec::new();
+    let mut settings = Vec::<Setting>::new();
     for (number, line) in (1..).zip(text.lines().map(str::trim)) {
         if line.is_empty() || line.starts_with('#') || line == "[default]" {
             continue;
@@ -120,6 +133,12 @@ fn parse_credentials(provider: Provider, text: &str) -> Result<Vec<Setting>, Cre
         let value = value.trim().trim_matches(['"', '\'']);
         check_setting(&name, value)
             .map_err(|rule| CredentialsError::InvalidValue { line: number, rule })?;
+        if !provider.uses(&name) {
+            return Err(CredentialsError::UnusedVariable { line: number });
+        }
+        if settings.iter().any(|earlier| earlier.0 == name && earlier.1 != value) {
+            return Err(CredentialsError::RepeatedVariable { line: number });
+        }
         settings.push((name, value.to_owned()));
     }
     if settings.is_empty() {
@@ -138,6 +157,44 @@ mod tests {
         assert_eq!(parse_key(&[0x1f; 32]), Some([0x1f; 32]));
         for wrong in [&b""[..], &[b'a'; 32], &[b'a'; 63], &[b'g'; 64], &[0x1f; 33]] {
             assert_eq!(parse_key(wrong), None);
+        }
+    }
+
+    #[test]
+    fn a_byte_order_mark_changes_neither_a_key_nor_credentials() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path().to_str().unwrap();
+        let utf8 = |text: &str| format!("\u{feff}{text}\r\n").into_bytes();
+        let utf16 = |text: &str| {
+            format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect()
+        };
+        let encodings: [&dyn Fn(&str) -> Vec<u8>; 2] = [&utf8, &utf16];
+        for encode in encodings {
+            assert_eq!(parse_key(&encode(&"1f".repeat(32))), Some([0x1f; 32]));
+            std::fs::write(path, encode("AWS_TOKEN=a")).unwrap();
+            assert_eq!(
+                read_credentials(Provider::S3, path).unwrap(),
+                [("aws_token".into(), "a".into())]
+            );
+            std::fs::write(path, encode("{}")).unwrap();
+            assert_eq!(read_credentials(Provider::Google, path).unwrap()[0].1.trim(), "{}");
+        }
+    }
+
+    #[test]
+    fn a_variable_without_an_effect_is_refused() {
+        for (provider, known, dropped) in [
+            (Provider::S3, "AWS_ALLOW_HTTP", "AWS_ENDPOINT_URL_S4=http://hunter2"),
+            (Provider::S3, "AWS_SESSION_TOKEN", "AWS_PROXY_URL=http://hunter2"),
+            (Provider::S3, "AWS_ACCESS_KEY_ID", "AWS_BUCKET=hunter2"),
+            (Provider::S3, "AWS_ACCESS_KEY_ID", "AWS_ACCESS_KEY_ID=hunter2"),
+            (Provider::Google, "GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_CREDENTIALS=hunter2"),
+            (Provider::Azure, "AZURE_STORAGE_SAS_TOKEN", "AZURE_STORAGE_KEY=hunter2"),
+        ] {
+            let error = parse_credentials(provider, &format!("{known}=a\n{dropped}"))
+                .unwrap_err()
+                .to_string();
+            assert!(error.starts_with("line 2 ") && !error.contains("hunter2"), "{error}");
         }
     }
 

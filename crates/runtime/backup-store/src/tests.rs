@@ -83,6 +83,8 @@ fn invalid_urls_are_refused_and_not_repeated() {
         "s3://bucket/a/../b",
         "s3://bucket/a//b",
         "s3://bucket#hunter2",
+        "s3://bucket?region=a&region=hunter2",
+        "s3://bucket?sse_kms_key_id=hunter2",
         "s3:///a",
         "file://tmp",
         "file:tmp",
@@ -93,6 +95,19 @@ fn invalid_urls_are_refused_and_not_repeated() {
             !RealStores::new().check(location).unwrap_err().to_string().contains("hunter2"),
             "{url}"
         );
+    }
+}
+
+#[test]
+fn a_secret_in_place_of_its_path_is_not_repeated() {
+    let directory = tempdir().unwrap();
+    let (_listener, bucket) = silent_server(&directory);
+    let secret = || "/home/hunter2".to_owned();
+    for location in [
+        Location { key_file: secret(), ..bucket.clone() },
+        Location { credentials_file: secret(), ..bucket },
+    ] {
+        assert_failed(&RealStores::new().check(location).unwrap_err(), "not its contents");
     }
 }
 
