@@ -2,19 +2,27 @@
 //!
 //! The catalog stores no secrets (B7). It stores no progress either: each keyspace stores its own, so uploads cause no writes to the
 //! catalog.
+//!
+//! A store and a key have one target, and so one archive, however their URL is spelled. `former` remembers the targets that the cluster has
+//! left, and `protection` keeps encrypted data out of unencrypted targets.
+
+mod former;
+mod protection;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use backup::store::Location;
-use backup::{ArchiveId, Assignment, RestorePoint, Roster, Target};
+use backup::{ArchiveId, Assignment, RestorePoint, Roster, StoreUrl, Target};
 use keyspace::{Error, Transaction};
 use placement::Rules;
 use prost::Message;
 use proto::quorate::v1::{self as pb, BackupPolicy};
 use sha1::{Digest as _, Sha1};
 
+use self::former::Former;
+pub(crate) use self::protection::{keyspace_copied, keyspace_restored};
 use crate::change::Editor;
 use crate::read::{all, record, store};
 use crate::{Catalog, Keyspace, KeyspacePhase, PrefixRules, events, keys, keyspaces};
@@ -58,7 +66,7 @@ pub struct BackupSettings {
 /// The record of a target. It outlives a deleted keyspace, whose backups must still expire.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct BackupTarget {
-    /// A hash of the URL and the key.
+    /// A hash of the key, and of the URL with which the target has begun.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// The store.
@@ -73,7 +81,7 @@ pub struct BackupTarget {
     /// See [`Assignment::epoch`].
     #[prost(uint64, tag = "5")]
     epoch: u64,
-    /// The earlier locations of this store, with other keys or URL parameters, the latest first. Their archives hold the earlier moments.
+    /// The locations that it has replaced in the first cluster version, the latest first. Their archives hold the earlier moments.
     #[prost(message, repeated, tag = "6")]
     pub former: Vec<Location>,
 }
@@ -134,7 +142,7 @@ pub struct BackupChange {
 pub enum BackupAction {
     /// Sets the target. Without a location, a keyspace returns to that of the cluster.
     Enable = 0,
-    /// Ends the backup. With a location, it only removes the targets with this URL whose keyspaces were deleted.
+    /// Ends the backup. With a location, it only forgets the former targets in that store, and those whose keyspaces were deleted.
     Disable = 1,
     /// Begins new chains, for example after objects were lost.
     Full = 2,
@@ -219,10 +227,46 @@ impl Backups {
         Ok(backups)
     }
 
-    /// The archive that this cluster has, or would have, at a checked location.
+    /// The archive of the target with exactly this location, or else the one that a new target would begin there.
     #[must_use]
     pub fn archive_at(&self, location: &Location) -> ArchiveId {
-        ArchiveId(self.settings.salt ^ target_id(location))
+        let target = self.targets.values().find(|target| target.location == *location);
+        ArchiveId(self.settings.salt ^ target.map_or_else(|| target_id(location), |one| one.id))
+    }
+
+    /// Returns a checked location with the spelling that the cluster has for its URL. `keyspace` is to get this location.
+    pub fn respelled(
+        &self,
+        catalog: &impl Catalog,
+        keyspace: Option<&Keyspace>,
+        location: Location,
+    ) -> Result<Location, Error> {
+        let present = self.chosen_for(keyspace).map(|target| target.id);
+        let found = self.find(&Former::of(catalog, self)?, &location, present);
+        Ok(found.map_or(location, |(_, respelled)| respelled))
+    }
+
+    /// Finds the present or former target with the store and the key of a location. Returns its id, and the location with the spelling of
+    /// that target, unless their options differ. Release 0.1.0 has a target for each spelling, so several may match, and `preferred` then wins.
+    fn find(
+        &self,
+        former: &Former,
+        location: &Location,
+        preferred: Option<u64>,
+    ) -> Option<(u64, Location)> {
+        let wanted = StoreUrl::new(&location.url);
+        let present = self.targets.values().map(|target| (target.id, &target.location));
+        let all = present.chain(former.targets.iter().map(|target| (target.id, &target.location)));
+        let matching = all.filter(|(_, known)| {
+            let url = StoreUrl::new(&known.url);
+            known.key_id == location.key_id
+                && (url == wanted || (former.has_records && url.is_same_store(&wanted)))
+        });
+        let (id, known) = matching.min_by_key(|&(id, known)| {
+            (Some(id) != preferred, !self.targets.contains_key(&id), known.url != location.url)
+        })?;
+        let url = if StoreUrl::new(&known.url) == wanted { &known.url } else { &location.url };
+        Some((id, Location { url: url.clone(), ..location.clone() }))
     }
 
     /// Converts the record of a target to the form that streams use.
@@ -356,32 +400,37 @@ impl Backups {
     /// Adds or updates a target, and returns its id. A new one begins with the policy of the target that it `replaces`.
     fn add(
         &mut self,
+        former: &Former,
         location: Location,
         wanted: BackupPolicy,
         replaces: Option<u64>,
     ) -> Result<u64, Error> {
-        let id = target_id(&location);
+        let found = self.find(former, &location, replaces);
+        let (id, location) = found.unwrap_or_else(|| (target_id(&location), location));
         let mut policy = DEFAULT_POLICY;
-        let mut former = Vec::new();
+        let mut replaced = Vec::new();
         if let Some(old) = replaces.and_then(|id| self.targets.get(&id)) {
             policy = old.policy;
-            if old.location.url.split('?').next() == location.url.split('?').next() {
-                let all = std::iter::once(&old.location).chain(&old.former);
-                former.extend(all.filter(|one| target_id(one) != id).take(FORMER_MAX).cloned());
+            if !former.has_records {
+                replaced.extend(std::iter::once(&old.location).chain(&old.former).cloned());
             }
             // B6: The permission to back up constrained keyspaces applied only to the old store.
-            if old.location.url != location.url {
+            if !StoreUrl::new(&old.location.url).is_same_store(&StoreUrl::new(&location.url)) {
                 policy.allows_constrained = None;
             }
         }
-        let new = BackupTarget {
-            id,
-            policy,
-            former,
-            epoch: self.settings.version,
-            ..BackupTarget::default()
-        };
+        // The archive of a former target expires again, so a shorter retention would delete moments unasked.
+        if let Some(earlier) = former.targets.iter().find(|earlier| earlier.id == id) {
+            policy.retention_s = policy.retention_s.max(earlier.retention_s);
+        }
+        let new =
+            BackupTarget { id, policy, epoch: self.settings.version, ..BackupTarget::default() };
         let target = self.targets.entry(id).or_insert(new);
+        replaced.append(&mut target.former);
+        let mut ids = BTreeSet::from([id]);
+        replaced.retain(|one| ids.insert(target_id(one)));
+        replaced.truncate(FORMER_MAX);
+        target.former = replaced;
         let or = |wanted, present| if wanted == 0 { present } else { wanted };
         target.policy = BackupPolicy {
             interval_ms: or(wanted.interval_ms, target.policy.interval_ms),
@@ -414,25 +463,50 @@ impl Backups {
         self.targets.len() < before
     }
 
+    /// Forgets the unused and the former targets in a store. Returns whether there were any.
+    fn forget_store(&mut self, txn: &mut Transaction<'_>, url: &str) -> Result<bool, Error> {
+        let url = StoreUrl::new(url);
+        let is_there = |location: &Location| url.is_same_store(&StoreUrl::new(&location.url));
+        let mut was_known = self.remove_unused(|target| is_there(&target.location));
+        was_known |= former::forget(txn, |target| is_there(&target.location))?;
+        for target in self.targets.values_mut() {
+            was_known |= target.former.iter().any(is_there);
+            target.former.retain(|location| !is_there(location));
+        }
+        Ok(was_known)
+    }
+
+    /// Sets the own target of a keyspace, and returns the previous one, whose record remains.
+    fn count(&mut self, keyspace: &mut Keyspace, new: Option<u64>) -> Option<u64> {
+        let old = std::mem::replace(&mut keyspace.backup.target, new);
+        for (id, change) in [(old, -1), (new, 1)] {
+            if let Some(target) = id.and_then(|id| self.targets.get_mut(&id)) {
+                target.keyspaces = target.keyspaces.saturating_add_signed(change);
+            }
+        }
+        old
+    }
+
     /// Sets the target of a keyspace or of the cluster.
     fn choose(&mut self, keyspace: Option<&mut Keyspace>, new: Option<u64>) {
         let old = match keyspace {
             None => std::mem::replace(&mut self.settings.target, new),
-            Some(keyspace) => {
-                let old = std::mem::replace(&mut keyspace.backup.target, new);
-                for (id, change) in [(old, -1), (new, 1)] {
-                    if let Some(target) = id.and_then(|id| self.targets.get_mut(&id)) {
-                        target.keyspaces = target.keyspaces.saturating_add_signed(change);
-                    }
-                }
-                old
-            }
+            Some(keyspace) => self.count(keyspace, new),
         };
         self.remove_unused(|target| Some(target.id) == old);
         assert!(
             new.is_none_or(|id| self.targets.contains_key(&id)),
             "a target in use has a record"
         );
+    }
+
+    /// Switches to new archives, and returns the `shared` one. Several nodes may ask. Only the first request names a current archive, so the
+    /// later ones have no effect.
+    fn leave(&mut self, shared: Option<u64>, nonce: u64) -> Option<ArchiveId> {
+        let salt = self.settings.salt;
+        let archive = shared.filter(|archive| self.targets.contains_key(&(archive ^ salt)))?;
+        self.settings.salt = hash(salt, &nonce.to_string());
+        Some(ArchiveId(archive))
     }
 
     /// Raises the version of the settings, and returns it. The first change also chooses the salt.
@@ -466,6 +540,10 @@ impl Backups {
     }
 
     fn store_changes(&self, txn: &mut Transaction<'_>, before: &Self) -> Result<(), Error> {
+        if self.targets.len() > TARGETS_MAX {
+            let text = format!("a cluster has at most {TARGETS_MAX} targets for backups");
+            return Err(Error::Unsafe(text));
+        }
         for &id in before.targets.keys().filter(|id| !self.targets.contains_key(id)) {
             txn.delete(&keys::numbered(keys::TARGETS, id))?;
         }
@@ -505,51 +583,47 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
     let whose =
         change.keyspace.map_or_else(|| "the cluster".to_owned(), |name| format!("keyspace {name}"));
     let before = Backups::of(&*editor.txn)?;
+    let former = Former::of(&*editor.txn, &before)?;
     let mut backups = before.clone();
     let version = backups.begin_version(change.nonce);
     let event = match (action, change.location) {
         (BackupAction::Enable, Some(location)) => {
+            before.check_encryption(keyspace.as_ref(), &location)?;
             let event = format!("{whose} is backed up to {}", location.url);
             let present =
                 keyspace.as_ref().and_then(|one| one.backup.target).or(backups.settings.target);
-            let id = backups.add(location, change.policy, present)?;
+            let id = backups.add(&former, location, change.policy, present)?;
             backups.choose(keyspace.as_mut(), Some(id));
             if keyspace.is_some() {
                 backups.check_own_policy(&before, id)?;
             }
             event
         }
-        (BackupAction::Enable, None) if keyspace.is_some() && backups.settings.target.is_some() => {
+        (BackupAction::Enable, None) => {
+            let (Some(_), Some(target)) = (&keyspace, before.chosen_for(None)) else {
+                return Err(Error::Unsafe("name the URL of the backups".to_owned()));
+            };
+            before.check_encryption(keyspace.as_ref(), &target.location)?;
             backups.choose(keyspace.as_mut(), None);
             format!("{whose} is backed up to the target of the cluster")
         }
-        (BackupAction::Enable, None) => {
-            return Err(Error::Unsafe("name the URL of the backups".to_owned()));
-        }
         (BackupAction::Disable, Some(Location { url, .. })) => {
-            if keyspace.is_some() || !backups.remove_unused(|target| target.location.url == url) {
-                return Err(Error::Unsafe(
-                    "no unused target has this URL: see `quorate backup status`".to_owned(),
-                ));
+            if keyspace.is_some() || !backups.forget_store(editor.txn, &url)? {
+                let text = "no unused target has this URL: see `quorate backup list`";
+                return Err(Error::Unsafe(text.to_owned()));
             }
-            format!("the backups at {url} no longer expire")
+            backups.store_changes(editor.txn, &before)?;
+            let event = format!("the unused backups at {url} are forgotten, and no longer expire");
+            return events::record(editor, "backup", event);
         }
         (BackupAction::Disable, None) => {
             backups.choose(keyspace.as_mut(), None);
             format!("{whose} is no longer backed up")
         }
         (BackupAction::Leave, _) => {
-            let salt = backups.settings.salt;
-            // Several nodes may ask. Only the first request names a current archive, so the later ones have no effect.
-            let Some(archive) =
-                change.archive.filter(|archive| backups.targets.contains_key(&(archive ^ salt)))
-            else {
-                return Ok(());
-            };
-            backups.settings.salt = hash(salt, &change.nonce.to_string());
+            let Some(archive) = backups.leave(change.archive, change.nonce) else { return Ok(()) };
             format!(
-                "the backups continue in new archives, because a copy of this cluster writes archive {}",
-                ArchiveId(archive)
+                "the backups continue in new archives, because a copy of this cluster writes archive {archive}"
             )
         }
         (BackupAction::Full, _) => {
@@ -561,37 +635,13 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
             format!("the backup of {whose} begins again")
         }
     };
-    if backups.targets.len() > TARGETS_MAX {
-        return Err(Error::Unsafe(format!(
-            "a cluster has at most {TARGETS_MAX} targets for backups"
-        )));
-    }
+    former.record(editor.txn, &before, &backups, editor.facts.unix_time_s)?;
     if let Some(mut keyspace) = keyspace {
         keyspace.backup.handle_action(action, version);
         keyspaces::put(editor.txn, &keyspace)?;
     }
     backups.store_changes(editor.txn, &before)?;
     events::record(editor, "backup", event)
-}
-
-/// If a restore reads from a target that belongs to one keyspace, the catalog gives that target to the restored keyspace. The target
-/// of the cluster may be the wrong place for its data (B6). The caller stores the keyspace.
-pub(crate) fn keyspace_restored(
-    txn: &mut Transaction<'_>,
-    keyspace: &mut Keyspace,
-    source: &BackupSource,
-) -> Result<(), Error> {
-    let id = target_id(&source.location);
-    if keyspace.backup.target.is_some()
-        || keyspace.backup.is_disabled
-        || BackupSettings::of(&*txn)?.target == Some(id)
-    {
-        return Ok(());
-    }
-    let key = keys::numbered(keys::TARGETS, id);
-    let Some(target) = record::<BackupTarget>(&*txn, &key)? else { return Ok(()) };
-    keyspace.backup.target = Some(id);
-    store(txn, &key, &BackupTarget { keyspaces: target.keyspaces.saturating_add(1), ..target })
 }
 
 /// Removes a deleted keyspace from the count of its own target. The target remains, so that its backups still expire.
@@ -643,6 +693,7 @@ pub(crate) fn forget_targets(txn: &mut Transaction<'_>, salt: u64) -> Result<(),
     if before.settings.version == 0 {
         return Ok(());
     }
+    former::forget(txn, |_| true)?;
     let version = before.settings.version.saturating_add(1);
     let settings =
         BackupSettings { version, target: None, salt: hash(salt, ""), ..before.settings };

@@ -9,7 +9,8 @@
 //! | is absent | create it |
 //! | is being filled by a job | wait for that job |
 //! | is `default`, and has lost its first range | replace it, because `default` cannot be deleted |
-//! | is `default`, is ready, and has another history | replace it with `--replace`, or from a continuous backup if it is unused; otherwise refuse |
+//! | is `default`, is ready, and has another history | replace it with `--replace`, or from a continuous backup if it is unused |
+//! | is `default`, is ready, and has never had keys or users, but the backup has | replace it |
 //! | is ready, and has another history | refuse |
 //! | is quarantined, or has lost a range | refuse |
 //! | is not ready | replace it, because no client has used it. From a continuous backup only `default`; otherwise refuse |
@@ -73,7 +74,9 @@ pub enum Condition {
     LostDataRange,
     /// Its replicas are quarantined.
     Quarantined,
-    /// Its revision is lower than that of the backup, or no replica reports one.
+    /// It has never had keys or users, but the backup has.
+    Unused,
+    /// Its revision, or that of its users, is lower than in the backup, or no replica reports one.
     Behind,
     /// The caller has found none of these.
     Sound,
@@ -123,12 +126,13 @@ pub fn decide(request: Request, existing: Option<Existing>) -> Action {
         Condition::Lost if is_default => Action::Replace,
         _ if is_unrelated && is_given_up => Action::Replace,
         _ if is_unrelated && is_default && source == Source::Continuous => Action::ReplaceIfUnused,
+        Condition::Unused if is_ready && is_default => Action::ReplaceIfUnused,
         _ if is_unrelated => Action::Refuse(Obstacle::OtherHistory),
         Condition::Quarantined => Action::Refuse(Obstacle::Quarantined),
         Condition::Lost | Condition::LostDataRange => Action::Refuse(Obstacle::Lost),
         _ if !is_ready && (is_default || source == Source::Directory) => Action::Replace,
         _ if !is_ready => Action::Refuse(Obstacle::Exists),
-        Condition::Behind => Action::Refuse(Obstacle::Behind),
+        Condition::Unused | Condition::Behind => Action::Refuse(Obstacle::Behind),
         Condition::Sound if is_named && is_given_up => Action::Replace,
         Condition::Sound if is_named && history == History::Original => {
             Action::Refuse(Obstacle::Exists)
@@ -140,7 +144,7 @@ pub fn decide(request: Request, existing: Option<Existing>) -> Action {
 #[cfg(test)]
 mod tests {
     use super::Action::{AwaitJob, Create, Keep, Refuse, Replace, ReplaceIfUnused};
-    use super::Condition::{Behind, Filling, Lost, LostDataRange, Quarantined, Sound};
+    use super::Condition::{Behind, Filling, Lost, LostDataRange, Quarantined, Sound, Unused};
     use super::History::{Original, Other, Restored};
     use super::*;
 
@@ -191,6 +195,8 @@ mod tests {
             (DIRECTORY, incomplete(Other, Behind), Replace),
             (default(JOB), incomplete(Restored, Sound), Replace),
             (JOB, incomplete(Restored, Sound), Refuse(Obstacle::Exists)),
+            (default(DIRECTORY), ready(Original, Unused), ReplaceIfUnused),
+            (DIRECTORY, ready(Original, Unused), Refuse(Obstacle::Behind)),
             (DIRECTORY, ready(Original, Behind), Refuse(Obstacle::Behind)),
             (replacing(named(default(JOB))), ready(Restored, Sound), Replace),
             (named(DIRECTORY), ready(Original, Sound), Refuse(Obstacle::Exists)),

@@ -32,6 +32,8 @@ pub struct History {
     pub settings: KeyspaceSettings,
     /// The active version of its cluster, or 0 for an etcd.
     pub cluster_version: u32,
+    /// Whether its continuous backup is encrypted.
+    pub has_encrypted_backup: bool,
 }
 
 impl History {
@@ -41,8 +43,14 @@ impl History {
     }
 
     pub(crate) fn of_keyspace(response: TimelinesResponse) -> Self {
-        let TimelinesResponse { header, mut timelines, cluster_id, settings, cluster_version } =
-            response;
+        let TimelinesResponse {
+            header,
+            mut timelines,
+            cluster_id,
+            settings,
+            cluster_version,
+            has_encrypted_backup,
+        } = response;
         // In every cluster, `default` begins with the timeline 0. Use the cluster id instead, so that the timelines of different clusters
         // differ.
         for timeline in timelines.iter_mut().filter(|timeline| timeline.id == 0) {
@@ -56,7 +64,7 @@ impl History {
         };
         let settings =
             settings.filter(|all| all.encoded_len() <= SETTINGS_BYTES_MAX).unwrap_or_default();
-        Self { identity, lineage, settings, cluster_version }
+        Self { identity, lineage, settings, cluster_version, has_encrypted_backup }
     }
 
     /// Whether this is the known source or a successor of it, and not an unrelated cluster that has taken over its address. A related

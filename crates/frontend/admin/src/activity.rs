@@ -62,6 +62,7 @@ pub(crate) async fn activity(
         peer::ask::<_, peer_pb::PeerSamplesResponse>(api, (Call::PeerSamples, PATIENCE), asked)
     );
     let census = census?;
+    let is_administrator = own.is_catalog() || own.node.keyspace_id() == KeyspaceId::DEFAULT;
     let compute = move || {
         let serving = first.range.placement.serving().map(|replica| replica.node);
         let missing =
@@ -72,6 +73,12 @@ pub(crate) async fn activity(
             samples.extend(response.samples);
             points.extend(response.history);
         }
+        let mut described = describe(&handle, &census, &first, request.skip as usize);
+        if !is_administrator {
+            for one in described.keyspace.iter_mut().chain(&mut described.ranges) {
+                hide_from_tenant(one);
+            }
+        }
         pb::ActivityResponse {
             missing,
             busiest_keys: heat::rank(&samples, now, TOP),
@@ -80,10 +87,21 @@ pub(crate) async fn activity(
             history_step_s: step_s.try_into().unwrap_or(u32::MAX),
             start_s,
             step_s: columns.step_s.try_into().unwrap_or(u32::MAX),
-            ..describe(&handle, &census, &first, request.skip as usize)
+            ..described
         }
     };
     own.pools.run(own.tenant_id(), compute).await
+}
+
+/// Removes the addresses of the store and of the source, and the errors, which may name files of a node.
+fn hide_from_tenant(keyspace: &mut pb::Keyspace) {
+    if let Some(backup) = &mut keyspace.backup {
+        let pb::BackupStatus { coverage, age_ms, revision, .. } = *backup;
+        *backup = pb::BackupStatus { coverage, age_ms, revision, ..Default::default() };
+    }
+    if !keyspace.follows.is_empty() {
+        "a source".clone_into(&mut keyspace.follows);
+    }
 }
 
 fn describe(handle: &Handle, census: &Census, first: &Placed, skip: usize) -> pb::ActivityResponse {

@@ -8,15 +8,16 @@ use std::rc::Rc;
 use api::forward::{Outgoing, Received, Route, Target};
 use api::{Call, Context, Failure, RequestStream, ResponseStream, with_name};
 use bytes::Bytes;
-use catalog::{Catalog as _, KeyspaceAction, KeyspaceChange, KeyspacePhase};
+use catalog::{Catalog as _, DEFAULT_KEYSPACE, KeyspaceAction, KeyspaceChange, KeyspacePhase};
 use keyspace::{Caller, Code, Error};
 use node::Handle;
 use prost::Message as _;
 use proto::quorate::v1 as pb;
 use tokio::sync::mpsc;
 
+use crate::backups::{give_target_of, use_of_default};
 use crate::keyspaces::{
-    access, administer, arguments, complete_boundaries, describe_loaded, settings,
+    access, administer, arguments, complete_boundaries, describe_loaded, find, settings,
 };
 
 /// The number of received chunks that wait for the disk.
@@ -49,9 +50,9 @@ pub(crate) async fn import(
     let mut arguments = arguments(&request);
     arguments["refill"] = first.refill.into();
     let (handle, caller) = administer(&context, Some(arguments)).await?;
-    if !request.copy_of.is_empty() {
-        return Err(Failure::new(Code::InvalidArgument, "quorate: an import cannot be a copy"));
-    }
+    // In an import, `copy_of` names the keyspace of which the state is an earlier one.
+    let has_original = !request.copy_of.is_empty() && first.refill == 0;
+    let original = has_original.then(|| find(&handle, &request.copy_of)).transpose()?;
     let mut change = settings(&request)?;
     complete_boundaries(&mut change)?;
     let own = handle
@@ -73,15 +74,21 @@ pub(crate) async fn import(
     crate::clocks::check(&context, &change).await?;
     if first.replace_incomplete {
         remove_incomplete(&handle, caller.clone(), &request.name).await?;
+        replace_unused_default(&context, &mut change).await?;
     }
     // Run this in a task of its own, so that it is not cancelled if the client disconnects: the job needs this node to begin the load.
     let node = handle.clone();
+    let administrator = caller.clone();
     let (sender, chunks) = queue();
     let begun = tokio::task::spawn_local(async move {
         node.begin_restore(caller, change, chunks, access).await
     });
     let job = begun.await.map_err(|error| Failure::internal(error.to_string()))?;
     let job = job.map_err(|error| with_name(error, &request.name))?;
+    // The keyspace cannot become ready, and so is not backed up, before this call has passed on its data.
+    if let Some(original) = original {
+        give_target_of(&handle, administrator, &original.keyspace, &request.name).await?;
+    }
     let receive = async {
         incoming.pass_to(sender).await?;
         incoming.data_ranges(&handle, job).await
@@ -93,6 +100,29 @@ pub(crate) async fn import(
     crate::ports::wait_until_open(&context.api, &handle, &request.name, request.settings().port())
         .await?;
     responses.send(context.encode(&created)?).await;
+    Ok(())
+}
+
+/// Lets the import of `default` replace one that has never had keys or users, as in a new cluster.
+async fn replace_unused_default(
+    context: &Context,
+    change: &mut KeyspaceChange,
+) -> Result<(), Failure> {
+    if change.name != DEFAULT_KEYSPACE {
+        return Ok(());
+    }
+    let handle = &context.keyspace.node;
+    let catalog::Placed { keyspace, range } = find(handle, DEFAULT_KEYSPACE)?;
+    // The catalog replaces an incomplete or a lost one anyway, and those do not answer.
+    let can_answer =
+        keyspace.phase() == KeyspacePhase::Ready && !range.placement.is_lost(&handle.nodes());
+    if !can_answer || use_of_default(context).await.is_some() {
+        return Ok(());
+    }
+    change.replaces = range.id().0;
+    if change.rules.as_ref().is_none_or(|rules| *rules == placement::Rules::default()) {
+        change.rules = Some(catalog::rules_like_members(&handle.view())?);
+    }
     Ok(())
 }
 

@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bolt::ReadAt;
 use node::DiskFile as _;
@@ -41,15 +41,12 @@ pub fn clear(dir: &Path) -> io::Result<()> {
 /// Why a snapshot file could not be completed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ScratchError {
-    /// There is not enough free disk space above the reserve.
+    /// There is not enough free disk space above the reserve. Tenants get this text, so it has no path.
     #[error(
-        "not enough free space for a snapshot in {}: {free_bytes} bytes are free, {wanted_bytes} are needed \
-         (use --snapshot-dir to choose another directory)",
-        .dir.display()
+        "not enough free space for a snapshot on the node: {free_bytes} bytes are free, {wanted_bytes} are needed \
+         (use --snapshot-dir to choose another directory)"
     )]
     Space {
-        /// The directory for snapshots.
-        dir: PathBuf,
         /// The free space.
         free_bytes: u64,
         /// The space that is needed, including the reserve.
@@ -102,7 +99,7 @@ pub fn require_space(dir: &Path, wanted_bytes: u64) -> io::Result<()> {
     if free_bytes >= wanted_bytes {
         return Ok(());
     }
-    let error = ScratchError::Space { dir: dir.to_owned(), free_bytes, wanted_bytes };
+    let error = ScratchError::Space { free_bytes, wanted_bytes };
     Err(io::Error::new(io::ErrorKind::StorageFull, error))
 }
 

@@ -45,10 +45,10 @@ pub(crate) enum BackupCommand {
     Enable(EnableArgs),
     /// End the backups to the target of the cluster, or those of --keyspace
     ///
-    /// The objects remain, and `--from URL` can still restore them. Keyspaces with their own target continue.
+    /// The objects remain, and `restore` still finds them. Keyspaces with their own target continue.
     /// `quorate backup enable --keyspace NAME` undoes this for a keyspace.
     Disable {
-        /// Instead, remove a target whose keyspaces were all deleted. Its objects then no longer expire
+        /// Instead, forget the earlier archives at this URL, and its targets whose keyspaces were all deleted. Their objects remain, and no longer expire
         #[arg(long, value_parser = options::parse_url)]
         url: Option<String>,
     },

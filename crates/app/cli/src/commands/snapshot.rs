@@ -3,7 +3,11 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use catalog::DEFAULT_KEYSPACE;
+use client::keyspaces::Freshness;
 use client::maintenance::Snapshot;
+use client::{Client, Code, Safety};
+use proto::quorate::v1 as pb;
 
 use super::Cluster;
 use super::restore::RestoreArgs;
@@ -11,11 +15,15 @@ use crate::exit::{Exit, Result};
 use crate::print::snapshot::Status;
 use crate::print::{print, print_text};
 
+/// A warning names at most this many other keyspaces.
+const NAMES_MAX: usize = 10;
+
 /// Save, inspect and restore snapshots of a member's database
 #[derive(Debug, Clone, clap::Subcommand)]
 #[command(after_help = "\
-A snapshot is a file with the whole database of one member, and a checksum at its end. It has the
-format of etcd, and so no guards and no settings such as --commit-wait. `quorate backup` keeps them.
+A snapshot is a file with the keys, leases, users and roles of one keyspace, and a checksum at its
+end. It has the format of etcd, and so no other keyspaces, guards, settings, rules, boundaries, commit
+times or timelines. `quorate backup save` saves all keyspaces with their guards and configuration.
 
 Examples:
   quorate snapshot save backup.db
@@ -75,36 +83,90 @@ async fn save(path: &Path, cluster: &Cluster) -> Result<()> {
     }
     write(cluster.client.snapshot().await?, path).await?;
     print_text(&format!("Snapshot saved at {}\n", path.display()))?;
-    for missing in not_in_snapshot(&cluster.client).await {
+    let missing = not_in_snapshot(&cluster.client).await;
+    if !missing.is_empty() {
         eprintln!(
-            "Warning: a snapshot for etcd cannot contain {missing}. Use `quorate backup`, or configure that again after a restore"
+            "Warning: a snapshot has the keys, leases, users and roles of one keyspace. This one lacks:"
+        );
+        for one in missing {
+            eprintln!("  - {one}");
+        }
+        eprintln!(
+            "  - the commit times and timelines of the keyspace, and the settings of the cluster"
+        );
+        eprintln!(
+            "With `quorate backup save DIR`, an administrator saves all keyspaces with their guards, settings, rules and boundaries."
         );
     }
     Ok(())
 }
 
-/// What the keyspace has, and etcd's format does not.
-async fn not_in_snapshot(client: &client::Client) -> Vec<String> {
-    let mut missing = Vec::new();
-    match client.has_commit_wait().await {
-        Ok(true) => missing.push("the option --commit-wait of this keyspace".to_owned()),
-        Ok(false) => {}
+/// What the cluster has and the snapshot lacks, as far as the caller may know. What cannot be found out counts as missing.
+async fn not_in_snapshot(client: &Client) -> Vec<String> {
+    let Surroundings { keyspace, others } = match Surroundings::of(client).await {
+        Ok(found) => found,
         // The server is etcd, not Quorate.
-        Err(client::Error::Rejected(status)) if status.code == client::Code::Unimplemented => {
-            return missing;
+        Err(client::Error::Rejected(status)) if status.code == Code::Unimplemented => {
+            return Vec::new();
         }
         Err(error) => {
             return vec![format!(
-                "guards or --commit-wait, which this keyspace may have ({error})"
+                "any other keyspaces, guards, settings, rules and boundaries, which the node has not listed ({error})"
             )];
         }
-    }
+    };
+    let mut missing = Vec::from_iter(others);
     match client.guards().await {
         Ok(list) if list.guards.is_empty() => {}
         Ok(_) => missing.push("the guards in `quorate guard list`".to_owned()),
-        Err(error) => missing.push(format!("guards, which this keyspace may have ({error})")),
+        Err(error) => missing.push(format!("any guards, which the node has not listed ({error})")),
+    }
+    let pb::Keyspace { settings, rules, prefix_rules, data_ranges, follows, .. } = keyspace;
+    let design = pb::KeyspaceCreateRequest { settings, rules, prefix_rules, ..Default::default() };
+    missing.extend(admin::archives::omissions(&design, data_ranges > 0));
+    if !follows.is_empty() {
+        missing.push("the source that the keyspace follows".to_owned());
     }
     missing
+}
+
+/// The keyspace of a snapshot, and a text that names the other keyspaces, if there are any.
+struct Surroundings {
+    keyspace: pb::Keyspace,
+    others: Option<String>,
+}
+
+impl Surroundings {
+    /// The caller has saved a snapshot, so it has the role root. In `default`, that makes it an administrator, who may know all names.
+    async fn of(client: &Client) -> client::Result<Self> {
+        if client.config().keyspace.as_deref().is_none_or(|name| name == DEFAULT_KEYSPACE) {
+            match client.keyspaces_with(Freshness::MayBeOutdated).await {
+                Ok(all) => return Ok(Self::of_default(all)),
+                // The address has selected another keyspace.
+                Err(client::Error::Rejected(status))
+                    if status.message == keyspace::Error::ConcernsCluster.to_string() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let request = pb::ActivityRequest::default();
+        let activity: pb::ActivityResponse =
+            client.call(Safety::Read, proto::method::monitor::ACTIVITY, &request).await?;
+        let keyspace = activity.keyspace.unwrap_or_default();
+        Ok(Self { others: Some(format!("all keyspaces other than {}", keyspace.name)), keyspace })
+    }
+
+    fn of_default(mut all: Vec<pb::Keyspace>) -> Self {
+        let keyspace =
+            all.extract_if(.., |one| one.name == DEFAULT_KEYSPACE).next().unwrap_or_default();
+        let mut names: Vec<_> = all.into_iter().map(|one| one.name).collect();
+        if names.len() > NAMES_MAX {
+            let more = names.split_off(NAMES_MAX).len();
+            names.push(format!("and {more} more"));
+        }
+        let others =
+            (!names.is_empty()).then(|| format!("the other keyspaces: {}", names.join(", ")));
+        Self { keyspace, others }
+    }
 }
 
 /// Writes a snapshot to `PATH.part`, syncs it and renames it to `PATH`.

@@ -15,7 +15,6 @@ use migration::Stage;
 use prost::Message;
 
 pub use follow::FollowJob;
-pub(crate) use load::begin_load;
 pub(crate) use load::check_source;
 pub use load::{ImportQuota, Load, LoadedState, OverQuota};
 pub use recovery::Recovery;
@@ -471,4 +470,16 @@ impl crate::read::Record for Job {
             matches!(&self.work, Some(Work::Recovery(job)) if !job.has_known_pass());
         JobState::is_valid(self.state) && !has_unknown_pass
     }
+}
+
+/// Begins the job that fills a new keyspace, and returns its id. A copy is backed up like its original.
+pub(crate) fn begin_load(
+    editor: &mut Editor<'_, '_>,
+    mut keyspace: crate::Keyspace,
+    load: Load,
+) -> Result<u64, Error> {
+    if load.source != 0 {
+        crate::backups::keyspace_copied(editor.txn, &mut keyspace, KeyspaceId(load.source))?;
+    }
+    load::begin_load(editor, keyspace, load)
 }

@@ -1,13 +1,15 @@
 //! Reads continuous backups for an operator. A node runs this code for the service `Backups`, and the command line runs it without a cluster.
 //!
 //! - `store` drives the coroutines of the crate `backup` on threads of their own.
-//! - This module finds the archive and the state that an operator means.
+//! - This module finds the archive and the state that an operator means, and `own` does so among those of one cluster.
 //! - `inspect` lists, verifies and erases chains, and `state` reads one whole state.
 //!
 //! Errors name the object that could not be used.
 
 mod events;
 mod inspect;
+mod omissions;
+mod own;
 mod state;
 mod store;
 
@@ -20,6 +22,8 @@ use proto::quorate::v1::{self as pb, backup_selection};
 
 pub use self::events::Events;
 pub use self::inspect::{Expected, Inspection, inspect};
+pub use self::omissions::omissions;
+pub use self::own::OwnArchives;
 pub use self::state::export;
 pub(crate) use self::state::read_state;
 pub use self::store::Store;
@@ -80,6 +84,9 @@ impl Candidate {
         let opened = self.store.run(async move |io| {
             let archive = Archive::open(&io, id).await?;
             let keyspaces = archive.keyspaces(&io).await?;
+            if let Some(first) = keyspaces.first() {
+                archive.check_format(&io, first).await?;
+            }
             Ok(OpenArchive { store, id, archive: archive.into(), keyspaces: keyspaces.into() })
         });
         opened.await

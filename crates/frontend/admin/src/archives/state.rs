@@ -85,9 +85,10 @@ pub async fn export(
     let resolved = open.resolve(selection.keyspace(), selection).await?;
     super::check_time(&resolved, selection)?;
     let exported = restored(selection.keyspace(), &resolved);
-    if resolved.description.keyspace.settings().commit_wait() {
-        let text = "the keyspace has commit-wait, which a snapshot for etcd cannot contain";
-        events.send(pb::backup_event::Kind::Warning(text.to_owned())).await;
+    let described = &resolved.description.keyspace;
+    for omission in super::omissions(described, !described.split_at.is_empty()) {
+        let text = format!("a snapshot for etcd cannot contain {omission}");
+        events.send(pb::backup_event::Kind::Warning(text)).await;
     }
     let progress = events.clone();
     let guards =

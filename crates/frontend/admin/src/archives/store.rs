@@ -34,9 +34,12 @@ pub struct Store {
 impl Store {
     /// Checks the URL and the files of a location, and returns a store for it. This is for a process that is not a node.
     pub async fn open(stores: Arc<dyn Stores>, location: Location) -> Result<Self, Failure> {
+        Self::unchecked(stores, location).checked().await
+    }
+
+    /// Like [`Store::open`], for a location from a catalog. Its first request finds what is wrong with it.
+    pub fn unchecked(stores: Arc<dyn Stores>, location: Location) -> Self {
         Self { stores, location: location.into(), limits: Limits::default(), _slot: None }
-            .checked()
-            .await
     }
 
     /// Creates a store for a call on a node. The store holds the call's slot in the pool for archives.
@@ -47,11 +50,6 @@ impl Store {
         slot: Arc<Slot>,
     ) -> Self {
         Self { stores, location: location.into(), limits, _slot: Some(slot) }
-    }
-
-    /// Returns a store for another location from the catalog. It shares the slot of this store.
-    pub(crate) fn at(&self, location: Location) -> Self {
-        Self { location: location.into(), ..self.clone() }
     }
 
     /// Checks a location that does not come from the catalog.

@@ -11,7 +11,7 @@ use proto::quorate::v1::{self as pb, backup_configure_request::Action};
 use serde_json::json;
 
 use super::probe::{probe_everywhere, probe_here};
-use super::{audited_location, plain_url, store_at, targets_for};
+use super::{archives_for, audited_location, store_at};
 use crate::archives::{Store, refusal};
 use crate::keyspaces::{administer, find};
 
@@ -55,7 +55,26 @@ pub(crate) async fn configure(
     if name.is_none() && action != BackupAction::Full {
         crate::setup::end_restore_wait(&handle).await?;
     }
-    targets_for(&handle, name)
+    Ok(pb::BackupTargets { targets: archives_for(&handle, name)?.targets, ..Default::default() })
+}
+
+/// L6: Gives an incomplete keyspace the own target of its original, if that is encrypted.
+pub(crate) async fn give_target_of(
+    handle: &node::Handle,
+    caller: keyspace::Caller,
+    original: &catalog::Keyspace,
+    name: &str,
+) -> Result<(), Failure> {
+    let backups = Backups::of_keyspace(&handle.view(), original)?;
+    let own = original.backup.target.and_then(|id| backups.targets.get(&id));
+    let Some(target) = own.filter(|target| target.is_encrypted()) else { return Ok(()) };
+    let change = BackupChange {
+        action: BackupAction::Enable.into(),
+        keyspace: Some(name.to_owned()),
+        location: Some(target.location.clone()),
+        ..BackupChange::default()
+    };
+    Ok(handle.change_backups(caller, change).await?)
 }
 
 /// Makes a location the backup target of the cluster, like `quorate backup enable`, but with the permissions of this node. Only this node tests
@@ -70,10 +89,9 @@ pub async fn enable_backups(
     policy: pb::BackupPolicy,
 ) -> Result<(), Failure> {
     let backups = Backups::of(&catalog.read_index().await?)?;
-    let present = backups.settings.target.and_then(|id| backups.targets.get(&id));
+    let present = backups.chosen_for(None);
     let open = |location| Store::open(catalog.stores(), location);
-    let replaced = present.map(|target| &target.location);
-    let location = tested(&backups, replaced, location, open, probe_here).await?;
+    let location = tested(catalog, None, location, open, probe_here).await?;
     if let Some(target) = present
         && target.location == location
         && [0, target.policy.interval_ms].contains(&policy.interval_ms)
@@ -131,36 +149,25 @@ async fn location_to_enable(
     }
     let open = async |location| store_at(context, location).await;
     let probe = async |store: &Store| probe_everywhere(context, store).await;
-    tested(&backups, replaced, location, open, probe).await.map(Some)
+    tested(&context.keyspace.node, keyspace.as_ref(), location, open, probe).await.map(Some)
 }
 
-/// Checks a location, and tests and marks its store unless the cluster uses it already.
+/// Checks the new location of a keyspace or of the cluster, and tests and marks its store unless the cluster uses it already.
 async fn tested(
-    backups: &Backups,
-    replaced: Option<&Location>,
+    catalog: &node::Handle,
+    keyspace: Option<&catalog::Keyspace>,
     location: Location,
     open: impl AsyncFnOnce(Location) -> Result<Store, Failure>,
     probe: impl AsyncFnOnce(&Store) -> Result<(), Failure>,
 ) -> Result<Location, Failure> {
-    let known: Vec<_> = backups.targets.values().map(|target| &target.location).collect();
-    let is_encrypted = |one: &&&Location| {
-        let is_related = plain_url(&one.url) == plain_url(&location.url) || Some(**one) == replaced;
-        is_related && !one.key_file.is_empty()
-    };
-    if location.key_file.is_empty()
-        && !known.contains(&&location)
-        && let Some(encrypted) = known.iter().find(is_encrypted)
-    {
-        return Err(refusal(format!(
-            "the present backups are encrypted: add --encryption-key {}. To end the encryption, disable them first",
-            encrypted.key_file
-        )));
-    }
     let store = open(location).await?;
+    let backups = Backups::of(&catalog.view())?;
+    backups.check_encryption(keyspace, store.location())?;
+    let location = backups.respelled(&catalog.view(), keyspace, store.location().clone())?;
     // Do not probe a known location, because an operator must be able to raise the limit of a target while its store is down.
-    if !known.contains(&store.location()) {
+    if backups.targets.values().all(|target| target.location != location) {
         probe(&store).await?;
         store.run(async |io| backup::mark_as_target(&io).await).await?;
     }
-    Ok(store.location().clone())
+    Ok(location)
 }

@@ -7,6 +7,7 @@ mod probe;
 mod restore;
 mod write_back;
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -20,13 +21,16 @@ use catalog::{BackupTarget, Backups, Catalog as _, Coverage};
 use keyspace::Code;
 use node::Handle;
 use prost::Message;
-use proto::quorate::v1::{self as pb, backup_selection::Moment};
+use proto::quorate::v1::{self as pb, backup_event::Kind, backup_selection::Moment};
 use serde_json::{Value, json};
 
-pub(crate) use self::configure::configure;
 pub use self::configure::enable_backups;
+pub(crate) use self::configure::{configure, give_target_of};
 pub(crate) use self::probe::probe_for_peer;
-use crate::archives::{self, Candidate, Events, Expected, Inspection, OpenArchive, Store, refusal};
+pub(crate) use self::restore::use_of_default;
+use crate::archives::{
+    self, Candidate, Events, Expected, Inspection, OpenArchive, OwnArchives, Store, refusal,
+};
 use crate::keyspaces::administer;
 
 /// The handler of a call that responds with the events of `work`.
@@ -69,7 +73,7 @@ pub(crate) async fn targets(
     context: Rc<Context>,
     request: pb::BackupRequest,
 ) -> Result<pb::BackupTargets, Failure> {
-    targets_for(&read_as_administrator(&context, None).await?, request.keyspace.as_deref())
+    archives_for(&read_as_administrator(&context, None).await?, request.keyspace.as_deref())
 }
 
 /// Checks that the caller is an administrator, for a call that only reads. Without a leader, it uses the users that this node knows: an
@@ -92,22 +96,26 @@ fn current_target(handle: &Handle, name: &str) -> Result<Option<BackupTarget>, F
     })
 }
 
-/// The current target of a keyspace, or else all targets.
-fn targets_for(handle: &Handle, keyspace: Option<&str>) -> Result<pb::BackupTargets, Failure> {
-    let mut backups = Backups::of(&handle.view())?;
-    if let Some(name) = keyspace
-        && let Some(current) = current_target(handle, name)?
-    {
-        backups.targets.retain(|&id, _| id == current.id);
+/// The current target of a keyspace, or else all targets, and the archives that may have earlier moments.
+fn archives_for(handle: &Handle, keyspace: Option<&str>) -> Result<pb::BackupTargets, Failure> {
+    let catalog = handle.view();
+    let backups = Backups::of(&catalog)?;
+    let current = keyspace.map(|name| current_target(handle, name)).transpose()?.flatten();
+    let mut answer = pb::BackupTargets { is_backed_up: current.is_some(), ..Default::default() };
+    for target in backups.targets.values() {
+        let is_wanted = current.as_ref().is_none_or(|current| current.id == target.id);
+        let list = if is_wanted { &mut answer.targets } else { &mut answer.earlier };
+        list.push(pb::BackupTarget {
+            location: Some(target.location.clone()),
+            policy: Some(target.policy),
+            archive: backups.target(target).archive.0,
+            is_of_cluster: backups.settings.target == Some(target.id),
+            keyspaces: target.keyspaces,
+            ended_s: None,
+        });
     }
-    let describe = |target: &BackupTarget| pb::BackupTarget {
-        location: Some(target.location.clone()),
-        policy: Some(target.policy),
-        archive: backups.archive_at(&target.location).0,
-        is_of_cluster: backups.settings.target == Some(target.id),
-        keyspaces: target.keyspaces,
-    };
-    Ok(pb::BackupTargets { targets: backups.targets.values().map(describe).collect() })
+    answer.earlier.extend(backups.former_targets(&catalog)?);
+    Ok(answer)
 }
 
 /// Waits for a slot, and checks a location that the client has sent.
@@ -128,81 +136,22 @@ async fn store_with(slot: Slot, context: &Context, location: Location) -> Result
 }
 
 /// Waits for a slot, and returns the archives of this cluster that may have a keyspace.
-async fn own_archives(
-    context: &Context,
-    keyspace: Option<&str>,
-) -> Result<Vec<Candidate>, Failure> {
+async fn own_archives(context: &Context, keyspace: Option<&str>) -> Result<OwnArchives, Failure> {
     let handle = &context.keyspace.node;
     let slot = Arc::new(context.keyspace.pools.archives().await);
-    let targets = targets_for(handle, keyspace)?.targets;
-    if targets.is_empty() {
-        return Err(refusal(
-            "the cluster has no target for backups: name a backup with --from, or see `quorate backup enable --help`",
-        ));
+    let answer = archives_for(handle, keyspace)?;
+    if answer.targets.is_empty() && answer.earlier.is_empty() {
+        return Err(no_target());
     }
-    let candidate = |target: pb::BackupTarget| Candidate {
-        store: Store::of_call(
-            handle.stores(),
-            target.location.unwrap_or_default(),
-            context.api.config.backup_limits(),
-            Arc::clone(&slot),
-        ),
-        id: ArchiveId(target.archive),
-    };
-    Ok(targets.into_iter().map(candidate).collect())
+    let limits = context.api.config.backup_limits();
+    let store_at = |location| Store::of_call(handle.stores(), location, limits, Arc::clone(&slot));
+    Ok(OwnArchives::new(answer, store_at))
 }
 
-/// Returns the earlier archives that the `present` ones replaced when their key or their parameters changed, the latest first.
-fn former_archives(handle: &Handle, present: &[Candidate]) -> Result<Vec<Candidate>, Failure> {
-    let backups = Backups::of(&handle.view())?;
-    let mut found = Vec::new();
-    for target in backups.targets.values() {
-        let archive = backups.archive_at(&target.location);
-        let Some(Candidate { store, .. }) = present.iter().find(|one| one.id == archive) else {
-            continue;
-        };
-        for location in &target.former {
-            found.push(Candidate {
-                id: backups.archive_at(location),
-                store: store.at(location.clone()),
-            });
-        }
-    }
-    Ok(found)
-}
-
-/// Opens the latest archive of this cluster that contains the selected moment. If no archive contains it, returns the present one.
-async fn open_own(
-    context: &Context,
-    selection: &pb::BackupSelection,
-) -> Result<OpenArchive, Failure> {
-    let keyspace = selection.keyspace.as_deref();
-    let candidates = own_archives(context, keyspace).await?;
-    let former = former_archives(&context.keyspace.node, &candidates)?;
-    let present = OpenArchive::choose(candidates, keyspace).await;
-    let Some(name) = keyspace else { return present };
-    let wants_newest = selection.moment.is_none() && selection.chain.is_none();
-    if former.is_empty()
-        || (wants_newest && current_target(&context.keyspace.node, name)?.is_some())
-    {
-        return present;
-    }
-    // Only `NotFound` leads to an earlier archive. Corruption must not silently select an older state.
-    let lacks_moment = async |opened: &Result<OpenArchive, Failure>| match opened {
-        Ok(open) => {
-            open.resolve(name, selection).await.is_err_and(|failure| failure.code == Code::NotFound)
-        }
-        Err(failure) => failure.code == Code::NotFound,
-    };
-    if lacks_moment(&present).await {
-        for candidate in former {
-            let opened = OpenArchive::choose(vec![candidate], keyspace).await;
-            if !lacks_moment(&opened).await {
-                return opened;
-            }
-        }
-    }
-    present
+fn no_target() -> Failure {
+    refusal(
+        "the cluster has no target for backups: name a backup with --from, or see `quorate backup enable --help`",
+    )
 }
 
 /// Opens the archive of a selection. The call has a slot until it drops the result.
@@ -213,7 +162,7 @@ async fn open(context: &Context, selection: &pb::BackupSelection) -> Result<Open
         (Some(location), wanted) => {
             Candidate::all_in(&store_at(context, location).await?, wanted).await?
         }
-        (None, None) => return open_own(context, selection).await,
+        (None, None) => return own_archives(context, keyspace).await?.open(selection).await,
         (None, Some(_)) => return Err(refusal("an archive needs a location")),
     };
     OpenArchive::choose(candidates, keyspace).await
@@ -231,25 +180,6 @@ async fn inspect(
         Inspection::List => read_as_administrator(context, arguments).await?,
         Inspection::Verify | Inspection::Delete => administer(context, arguments).await?.0,
     };
-    let mut candidates = own_archives(context, keyspace).await?;
-    if inspection == Inspection::List {
-        for former in former_archives(&handle, &candidates)? {
-            // The operator may have deleted the archive, or its key.
-            match OpenArchive::choose(vec![former.clone()], keyspace).await {
-                Ok(_) => candidates.insert(0, former),
-                Err(failure) if failure.code == Code::NotFound => {}
-                Err(failure) => {
-                    let text = format!("the earlier {former} cannot be read: {}", failure.message);
-                    events.send(pb::backup_event::Kind::Warning(text)).await;
-                }
-            }
-        }
-    }
-    let mut expected = Expected::new();
-    if inspection == Inspection::Verify {
-        let catalog = handle.view();
-        expected = run_blocking(move || expected_keyspaces(&catalog)).await??;
-    }
     if inspection == Inspection::Delete {
         let name = keyspace.ok_or_else(|| refusal("name the keyspace whose backups to erase"))?;
         if current_target(&handle, name)?.is_some() {
@@ -257,12 +187,74 @@ async fn inspect(
                 "keyspace {name} is still backed up: delete it, or run `quorate backup disable --keyspace {name}`"
             )));
         }
-        let limit = format!(
-            "this erases {name} only in the present targets. For each earlier URL or key, repeat it with --from URL"
-        );
-        events.send(pb::backup_event::Kind::Warning(limit)).await;
     }
+    let own = own_archives(context, keyspace).await?;
+    let mut expected = Expected::new();
+    let mut candidates = Vec::new();
+    if inspection == Inspection::Verify {
+        if own.present.is_empty() {
+            return Err(no_target());
+        }
+        let catalog = handle.view();
+        expected = run_blocking(move || expected_keyspaces(&catalog)).await??;
+    } else {
+        candidates = earlier_with(&own, keyspace, inspection, &events).await;
+        warn_of_other_archives(&own, &events).await;
+    }
+    candidates.extend(own.present);
     archives::inspect(inspection, candidates, keyspace, expected, events).await
+}
+
+/// Returns the earlier archives that have the keyspace, or any, the oldest first. Reports those that cannot be read.
+async fn earlier_with(
+    own: &OwnArchives,
+    keyspace: Option<&str>,
+    inspection: Inspection,
+    events: &Events,
+) -> Vec<Candidate> {
+    let mut found = Vec::new();
+    let mut unreadable = Vec::new();
+    for earlier in &own.earlier {
+        let location = earlier.candidate.store.location();
+        if unreadable.contains(&location) {
+            continue;
+        }
+        match OpenArchive::choose(vec![earlier.candidate.clone()], keyspace).await {
+            Ok(open) => found.insert(0, open.candidate()),
+            Err(failure) if failure.code == Code::NotFound => {}
+            // The operator may have removed the store, or its key.
+            Err(failure) => {
+                unreadable.push(location);
+                let text = earlier.unreadable(&failure);
+                if inspection == Inspection::Delete {
+                    events.fail(&earlier.candidate.to_string(), refusal(text)).await;
+                } else {
+                    events.send(Kind::Warning(text)).await;
+                }
+            }
+        }
+    }
+    found
+}
+
+/// Names the archives in the present stores that the catalog does not know. They may have earlier moments of the same keyspaces, for example
+/// from before a rebuild.
+async fn warn_of_other_archives(own: &OwnArchives, events: &Events) {
+    let earlier = own.earlier.iter().map(|one| &one.candidate);
+    let mut known: BTreeSet<_> = own.present.iter().chain(earlier).map(|one| one.id).collect();
+    for Candidate { store, .. } in &own.present {
+        // The inspection reports a store that fails.
+        let Ok(mut others) = Candidate::all_in(store, None).await else { continue };
+        others.retain(|other| known.insert(other.id));
+        if !others.is_empty() {
+            let url = &store.location().url;
+            let text = format!(
+                "{url} also has archives of other clusters, or from before a rebuild. To include them, add --from {}",
+                text::shell::word(url)
+            );
+            events.send(Kind::Warning(text)).await;
+        }
+    }
 }
 
 /// Returns, for each archive, the keyspaces that should be backed up to it. This reads the records of all keyspaces.
@@ -271,21 +263,20 @@ fn expected_keyspaces(catalog: &mvcc::View) -> Result<Expected, keyspace::Error>
     let mut expected = Expected::new();
     for keyspace in catalog.keyspaces_after("", usize::MAX)? {
         if let Coverage::Target(target) = backups.coverage(&keyspace) {
-            expected.entry(backups.archive_at(&target.location)).or_default().insert(keyspace.name);
+            expected.entry(backups.target(target).archive).or_default().insert(keyspace.name);
         }
     }
     Ok(expected)
 }
 
-/// A URL without its options.
-fn plain_url(url: &str) -> &str {
-    url.split(['?', '#']).next().unwrap_or(url).trim_end_matches('/')
-}
-
-/// Describes a location for the audit log, without credentials. The log also records refused calls, whose URL may contain them (B7).
+/// Describes a location for the audit log. The log also records refused calls, which may have a secret in their URL or in place of a path (B7).
 fn audited_location(location: &Location) -> Value {
-    let url = if location.url.contains('@') { "(hidden)" } else { plain_url(&location.url) };
-    json!({ "url": short(url), "key_file": short(&location.key_file), "credentials_file": short(&location.credentials_file) })
+    const HIDDEN: &str = "(hidden)";
+    let without_options = location.url.split(['?', '#']).next().unwrap_or_default();
+    let url =
+        if location.url.contains('@') { HIDDEN } else { without_options.trim_end_matches('/') };
+    let path = |path: &str| if path.is_empty() { "" } else { HIDDEN };
+    json!({ "url": short(url), "key_file": path(&location.key_file), "credentials_file": path(&location.credentials_file) })
 }
 
 fn audited_selection(selection: &pb::BackupSelection) -> Value {

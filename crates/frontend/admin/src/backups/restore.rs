@@ -12,7 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use api::audit::short;
 use api::{Context, Dispatcher, Failure, with_name};
-use backup::{BackupError, Resolved, Role};
+use backup::{BackupError, Resolved, Role, StoreUrl};
 use catalog::restore::{self, Action, Condition, Existing, History, Source};
 use catalog::{
     BackupSource, Catalog as _, DEFAULT_KEYSPACE, Keyspace, KeyspaceChange, KeyspacePhase, Load,
@@ -61,7 +61,20 @@ struct Begun {
     /// `None` if the job had ended before this call.
     job: Option<u64>,
     result: pb::BackupRestored,
-    url: String,
+    /// The store that has the state.
+    url: StoreUrl,
+    /// Whether the cluster has had a target in that store before.
+    was_target: bool,
+}
+
+impl Begun {
+    fn new(handle: &Handle, result: pb::BackupRestored, url: &str) -> Result<Self, Failure> {
+        let url = StoreUrl::new(url);
+        let targets = catalog::Backups::of(&handle.view())?.targets;
+        let was_target =
+            targets.values().any(|one| url.is_same_store(&StoreUrl::new(&one.location.url)));
+        Ok(Self { job: None, result, url, was_target })
+    }
 }
 
 pub(super) async fn run(
@@ -307,8 +320,7 @@ impl Restore {
         catalog::check_keyspace_name(name)?;
         let resolved = open.resolve(old_name, &self.selection).await?;
         let location = open.store.location().clone();
-        let mut begun =
-            Begun { job: None, result: restored(name, &resolved), url: location.url.clone() };
+        let mut begun = Begun::new(&self.handle, restored(name, &resolved), &location.url)?;
         let mut change = self.change(name, &resolved)?;
         let role = self.role(name, &resolved);
         // `--accept-privileges` accepts both the settings and the source. So if both need it, the error must show both.
@@ -476,18 +488,7 @@ impl Restore {
         if self.action(DEFAULT_KEYSPACE, Some(default), History::Other)? == Action::Replace {
             return Ok(());
         }
-        let dispatcher = Dispatcher::of_node(&self.context.api, DEFAULT_KEYSPACE);
-        let problem = match dispatcher.auth_status().await {
-            // `default` is unused if the revision and the auth revision still have their initial value, 1.
-            Ok(status)
-                if status.auth_revision <= 1
-                    && status.header.is_some_and(|header| header.revision == 1) =>
-            {
-                return Ok(());
-            }
-            Ok(_) => "has had keys or users".to_owned(),
-            Err(failure) => format!("may have data ({})", failure.message),
-        };
+        let Some(problem) = use_of_default(&self.context).await else { return Ok(()) };
         let keep = if self.is_of_all() { "--except default" } else { "--as NEW or --prefix" };
         Err(refusal(format!(
             "keyspace default {problem}. To discard all that it has, add --replace. To keep it, use {keep}"
@@ -520,7 +521,7 @@ impl Restore {
         checked.await
     }
 
-    async fn finish(&self, Begun { job, result, url }: Begun) -> Result<(), Failure> {
+    async fn finish(&self, Begun { job, result, url, was_target }: Begun) -> Result<(), Failure> {
         let name = &result.keyspace;
         if let Some(job) = job {
             self.wait(job, name).await?;
@@ -530,8 +531,8 @@ impl Restore {
             {
                 self.warn(failure.message.into()).await;
             }
-            if let Some(target) =
-                current_target(&self.handle, name)?.filter(|target| target.location.url != url)
+            if let Some(target) = current_target(&self.handle, name)?
+                && !(was_target && url.is_same_store(&StoreUrl::new(&target.location.url)))
             {
                 let url = target.location.url;
                 self.warn(format!("{name} is now backed up to {url}. `quorate backup enable URL --keyspace {name}` changes that")).await;
@@ -566,6 +567,21 @@ impl Restore {
                 });
             }
         }
+    }
+}
+
+/// Says why `default` may have data. `None` if it has never had keys or users.
+pub(crate) async fn use_of_default(context: &Context) -> Option<String> {
+    match Dispatcher::of_node(&context.api, DEFAULT_KEYSPACE).auth_status().await {
+        // `default` is unused if the revision and the auth revision still have their initial value, 1.
+        Ok(status)
+            if status.auth_revision <= 1
+                && status.header.is_some_and(|header| header.revision == 1) =>
+        {
+            None
+        }
+        Ok(_) => Some("has had keys or users".to_owned()),
+        Err(failure) => Some(format!("may have data ({})", failure.message)),
     }
 }
 

@@ -235,7 +235,11 @@ pub(crate) async fn follow(
         tokio::join!(probe(&context, &source), probe_from_others(&context, &source));
     let probed = probed?;
     check_probed(&context, &request, &probed).and(of_others)?;
-    if handle.view().keyspace_named(&create.name)?.is_none_or(|found| found.follow_job == 0) {
+    let found = handle.view().keyspace_named(&create.name)?;
+    if found.as_ref().is_none_or(|found| found.follow_job == 0) {
+        if probed.history.has_encrypted_backup {
+            catalog::Backups::of(&handle.view())?.check_standby(found.as_ref())?;
+        }
         change.settings = catalog::Inheritance::of(probed.history.settings.clone())
             .without_privileges(&change.settings);
         catalog::check_keyspace_settings(&change.settings).map_err(refused)?;

@@ -68,8 +68,10 @@ pub(crate) async fn timelines(
     let view = context.view(!request.serializable).await?;
     context.require(Need::User).await?;
     let node = &context.keyspace.node;
-    let catalog::Keyspace { origin, settings, .. } =
-        node.catalog().view().keyspace(node.keyspace_id())?.unwrap_or_default();
+    let record = node.catalog().view().keyspace(node.keyspace_id())?.unwrap_or_default();
+    let backups = catalog::Backups::of_keyspace(&node.catalog().view(), &record)?;
+    let is_encrypted = backups.chosen_for(Some(&record)).is_some_and(|one| one.is_encrypted());
+    let catalog::Keyspace { origin, settings, .. } = record;
     let caller = context.caller().await?;
     let is_root =
         context.keyspace.permissions.borrow_mut().check(&view, &caller, Need::Root).is_ok();
@@ -83,6 +85,7 @@ pub(crate) async fn timelines(
         timelines,
         cluster_id,
         settings: is_root.then_some(settings),
+        has_encrypted_backup: is_root && is_encrypted,
         cluster_version: node.catalog().view().version_record()?.active().get(),
     })
 }

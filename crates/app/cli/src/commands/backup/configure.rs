@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use ::backup::StoreUrl;
 use client::Client;
 use proto::quorate::v1::{self as pb, BackupCoverage, backup_configure_request::Action};
 
@@ -35,7 +36,8 @@ Examples:
   quorate backup enable 's3://bucket?endpoint=https://s3.example.com' --credentials /etc/quorate/s3
   quorate backup enable file:///mnt/shared/quorate       a directory that all nodes share
   quorate backup enable --retention 30d                  change the present target
-  quorate backup enable s3://eu-bucket --keyspace bank   give a keyspace its own target
+  quorate backup enable s3://eu-bucket --keyspace bank --encryption-key /etc/quorate/bank.key
+                                                         give a keyspace its own target
   quorate backup enable --keyspace bank                  let it use that of the cluster again")]
 pub(crate) struct EnableArgs {
     /// s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or a directory that all nodes share [default: the present one]
@@ -107,14 +109,12 @@ impl EnableArgs {
         if self.confirmation.is_given() {
             return Ok(());
         }
-        let place =
-            |url: &str| url.split('?').next().unwrap_or(url).trim_end_matches('/').to_owned();
         // A URL may name the target of any keyspace.
         let keyspace = if self.url.is_some() { None } else { only };
         for target in client.backup_targets(keyspace).await? {
             let url = target.location.unwrap_or_default().url;
             let is_changed = match &self.url {
-                Some(given) => place(given) == place(&url),
+                Some(given) => StoreUrl::new(given).is_same_store(&StoreUrl::new(&url)),
                 None => target.is_of_cluster || only.is_some(),
             };
             let old = Duration::from_secs(target.policy.unwrap_or_default().retention_s);
@@ -161,7 +161,7 @@ pub(super) async fn disable(
     let targets = client.backup_configure(&request).await?;
     let what = match (&only, url) {
         (Some(name), _) => format!("Keyspace {name} is no longer backed up"),
-        (None, Some(url)) => format!("The cluster no longer uses {url}"),
+        (None, Some(url)) => format!("The cluster has forgotten its unused archives at {url}"),
         (None, None) if targets.iter().any(|target| target.keyspaces > 0) => {
             "Only keyspaces with their own target are still backed up".to_owned()
         }

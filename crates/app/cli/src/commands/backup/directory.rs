@@ -64,7 +64,8 @@ pub(super) async fn run(
         }
     }
     let saved = manifest.keyspaces.len() - left_out.len();
-    let restore = format!("`quorate backup restore --all --from {}` restores them", dir.display());
+    let restore =
+        format!("`quorate backup restore --all --from {}` restores them", as_argument(dir));
     match left_out[..] {
         [] => {
             let text = format!("Saved {saved} keyspaces. {restore}\n");
@@ -81,6 +82,16 @@ pub(super) async fn run(
             "the backup has left out {}. It has the other {saved} keyspaces, and {restore}",
             left_out.join(",")
         ))),
+    }
+}
+
+/// A path as the argument of a printed command. It must not look like an option or a URL.
+pub(super) fn as_argument(path: &Path) -> String {
+    let shown = path.to_string_lossy();
+    if shown.starts_with('-') || shown.contains("://") {
+        ::text::shell::path(Path::new(".").join(path).components().collect::<std::path::PathBuf>())
+    } else {
+        ::text::shell::path(path)
     }
 }
 

@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use admin::archives::{self, Candidate, Events, Inspection, OpenArchive, Store};
-use backup::ArchiveId;
+use admin::archives::{self, Candidate, Events, Inspection, OpenArchive, OwnArchives, Store};
 use backup_store::RealStores;
 use client::Client;
 use proto::quorate::v1 as pb;
@@ -33,11 +32,11 @@ impl InspectArgs {
     ) -> Result<()> {
         let verifies = inspection == Inspection::Verify;
         let report = match self.source.source()? {
-            Source::Directory(dir) => return directory::inspect(dir, name, verifies, *style),
+            Source::Directory(dir) => return directory::inspect(&dir, name, verifies, *style),
             Source::File(file) => {
                 return Err(Exit::bad_args(format!(
                     "this is a single snapshot: use `quorate snapshot status {}`",
-                    file.display()
+                    directory::as_argument(&file)
                 )));
             }
             Source::Targets if verifies => {
@@ -71,7 +70,7 @@ impl InspectArgs {
 
 /// Delete all continuous backups of a keyspace now, instead of after the retention time
 ///
-/// Delete the keyspace first, or disable its backup. This also deletes the backups of earlier keyspaces with the name. With --from, the
+/// Delete the keyspace first, or disable its backup. This also deletes the backups in earlier targets, and those of earlier keyspaces with the name. With --from, the
 /// command needs no cluster.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct DeleteArgs {
@@ -152,29 +151,18 @@ pub(super) async fn export(
     file: &Path,
 ) -> Result<pb::BackupRestored> {
     let name = selection.keyspace();
-    let candidates = if source.from.is_some() {
-        archives_at(source).await?
+    let open = if source.from.is_some() {
+        choose(source, Some(name)).await?
     } else {
-        targets_of(client, source, name).await?
+        let stores = Arc::new(RealStores::new());
+        let store_at = |location| Store::unchecked(stores.clone(), source.secrets.apply(location));
+        OwnArchives::new(client.backup_archives(Some(name)).await?, store_at)
+            .open(selection)
+            .await?
     };
-    let open = OpenArchive::choose(candidates, Some(name)).await?;
     let mut report = Report::default();
     let export = async |events| archives::export(&open, selection, file.to_owned(), events).await;
     Ok(Events::during(export, async |event| report.add(event)).await?)
-}
-
-/// The archives of this cluster that may have a keyspace.
-async fn targets_of(client: &Client, source: &SourceArgs, name: &str) -> Result<Vec<Candidate>> {
-    let stores = Arc::new(RealStores::new());
-    let mut candidates = Vec::new();
-    for target in client.backup_targets(Some(name)).await? {
-        let location = source.secrets.apply(target.location.unwrap_or_default());
-        candidates.push(Candidate {
-            store: Store::open(stores.clone(), location).await?,
-            id: ArchiveId(target.archive),
-        });
-    }
-    Ok(candidates)
 }
 
 /// The archives at the URL of `--from`.

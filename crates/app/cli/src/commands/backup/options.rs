@@ -1,9 +1,11 @@
 //! The options that several commands share: where a backup is, and which of its states they mean.
 
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
 use backup::{ArchiveId, ChainId};
 use proto::quorate::v1::{self as pb, backup_selection::Moment};
+use url::Url;
 
 use super::directory;
 use crate::commands::time::parse_time;
@@ -60,9 +62,9 @@ pub(super) enum Source<'a> {
     /// Another continuous backup.
     Store(pb::BackupLocation),
     /// The result of `quorate backup save`, which may be incomplete or missing.
-    Directory(&'a Path),
+    Directory(Cow<'a, Path>),
     /// A snapshot in etcd's format.
-    File(&'a Path),
+    File(Cow<'a, Path>),
 }
 
 impl SourceArgs {
@@ -71,10 +73,10 @@ impl SourceArgs {
         let source = match self.from.as_deref().map(|text| (text, local_path(text))) {
             None => Source::Targets,
             Some((_, Some(path))) if path.is_file() => Source::File(path),
-            Some((_, Some(path))) if directory::has_manifest(path) => Source::Directory(path),
+            Some((_, Some(path))) if directory::has_manifest(&path) => Source::Directory(path),
             // The directory of a URL may exist only on the nodes.
-            Some((text, Some(path))) if !text.contains("://") && !has_archives(path) => {
-                std::fs::metadata(path)
+            Some((text, Some(path))) if !text.contains("://") && !has_archives(&path) => {
+                std::fs::metadata(&path)
                     .map_err(|error| Exit::failed(format!("{text}: {error}")))?;
                 Source::Directory(path)
             }
@@ -93,10 +95,14 @@ impl SourceArgs {
 }
 
 /// The path that a text names, also as a `file://` URL. `None` for other URLs.
-fn local_path(text: &str) -> Option<&Path> {
+fn local_path(text: &str) -> Option<Cow<'_, Path>> {
     match text.split_once("://") {
-        None => Some(Path::new(text)),
-        Some(("file", path)) if path.starts_with('/') => Some(Path::new(path)),
+        None => Some(Path::new(text).into()),
+        Some((scheme, path)) if scheme.eq_ignore_ascii_case("file") && path.starts_with('/') => {
+            let url =
+                Url::parse(text).ok().filter(|url| url.query().or(url.fragment()).is_none())?;
+            Some(url.to_file_path().ok()?.into())
+        }
         Some(_) => None,
     }
 }
@@ -110,15 +116,16 @@ fn has_archives(dir: &Path) -> bool {
 /// Parses the URL of an object store. A path becomes a `file://` URL.
 pub(super) fn parse_url(text: &str) -> std::io::Result<String> {
     if text.contains("://") {
-        Ok(text.to_owned())
-    } else {
-        Ok(format!("file://{}", absolute(text)?))
+        return Ok(text.to_owned());
     }
+    // In a URL, characters such as `%`, `?` and `\` would mean something else.
+    let url = Url::from_file_path(std::path::absolute(text)?);
+    url.map(String::from).map_err(|()| std::io::Error::other("the path has no URL"))
 }
 
 /// Parses a directory on this machine, which may be a `file://` URL.
 pub(super) fn parse_directory(text: &str) -> std::result::Result<PathBuf, &'static str> {
-    let path = local_path(text).map(Path::to_owned);
+    let path = local_path(text).map(Cow::into_owned);
     path.ok_or("expected a directory. For an object store, use `quorate backup enable`")
 }
 
@@ -152,6 +159,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_path_keeps_its_characters_in_its_url() {
+        for path in ["/My Backups", "/100%41", "/a?b#c", "/a\\b", "/grüße"] {
+            let url = parse_url(path).unwrap();
+            assert_eq!(local_path(&url).unwrap(), Path::new(path), "{url}");
+        }
+        assert_eq!(parse_directory("FILE:///My%20Backups").unwrap(), Path::new("/My Backups"));
+    }
+
+    #[test]
     fn a_path_and_its_url_have_the_same_format() {
         let root = tempfile::tempdir().unwrap();
         for dir in ["saved", "store/archive", "interrupted/lost+found"] {
@@ -169,15 +185,15 @@ mod tests {
         let url = |name: &str| format!("file://{}", path(name).display());
         let store = |name: &str| Source::Store(SecretArgs::default().location(&url(name)));
         for (name, expected) in [
-            ("one.db", Source::File(&path("one.db"))),
-            ("saved", Source::Directory(&path("saved"))),
+            ("one.db", Source::File(path("one.db").into())),
+            ("saved", Source::Directory(path("saved").into())),
             ("store", store("store")),
         ] {
             assert_eq!(args(path(name).display().to_string()).source().unwrap(), expected);
             assert_eq!(args(url(name)).source().unwrap(), expected);
         }
         let interrupted = args(path("interrupted").display().to_string());
-        assert_eq!(interrupted.source().unwrap(), Source::Directory(&path("interrupted")));
+        assert_eq!(interrupted.source().unwrap(), Source::Directory(path("interrupted").into()));
         assert!(args(path("missing").display().to_string()).source().is_err());
         assert_eq!(args(url("missing")).source().unwrap(), store("missing"));
     }

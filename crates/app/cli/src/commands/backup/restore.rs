@@ -51,11 +51,8 @@ Examples:
   A lost cluster, after you have started new nodes:
   quorate backup restore --all --from s3://bucket/prod --encryption-key /etc/quorate/backup.key
 
-  A lost cluster, from a directory of `quorate backup save`:
-  quorate snapshot restore backup/default.db --data-dir new.data \\
-    --bump-revision 1000000000 --mark-compacted
-  quorate start --data-dir new.data
-  quorate backup restore --all --from backup --configure-default
+  A lost cluster, from a directory of `quorate backup save`, on new nodes without keys and users:
+  quorate backup restore --all --from backup --accept-privileges
 
 For a directory or a snapshot, the command needs about twice the size of the largest file in TMPDIR."
 )]
@@ -158,7 +155,10 @@ impl RestoreArgs {
             && (self.all || !self.others.is_empty())
         {
             // A relative time, such as a duration before now, would select another moment in a retry.
-            eprintln!("If you retry this command, use --at {}", format_time(time_ms));
+            eprintln!(
+                "If you retry this command, use --at {}",
+                text::shell::word(format_time(time_ms))
+            );
         }
         if self.others.is_empty() {
             self.run_one(cluster).await?;
@@ -201,7 +201,7 @@ impl RestoreArgs {
             let name = one.name.as_deref();
             match self.source.source()? {
                 Source::Targets => drop(receive(client.backup_list(name).await?).await?),
-                Source::Directory(dir) => drop(super::snapshot_of(dir, name.unwrap_or_default())?),
+                Source::Directory(dir) => drop(super::snapshot_of(&dir, name.unwrap_or_default())?),
                 Source::File(_) => return Err(Exit::bad_args("a snapshot has only one keyspace")),
                 // Only the nodes may be able to read this store.
                 Source::Store(_) => {}
@@ -245,9 +245,9 @@ impl RestoreArgs {
             _ if self.lost_ranges => {
                 return self.restore_ranges(cluster, &source, &selection).await;
             }
-            Source::File(file) => return self.restore_snapshot(cluster, file).await,
+            Source::File(file) => return self.restore_snapshot(cluster, &file).await,
             Source::Directory(dir) => {
-                return DirectoryRestore { dir, args: self }.run(cluster).await;
+                return DirectoryRestore { dir: &dir, args: self }.run(cluster).await;
             }
             Source::Store(location) => selection.location = Some(location),
             Source::Targets => {

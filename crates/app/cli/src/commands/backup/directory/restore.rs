@@ -45,6 +45,8 @@ impl DirectoryRestore<'_> {
             return Err(Exit::bad_args(format!("--except: the backup has no keyspace {name}")));
         }
         entries.retain(|entry| !args.except.contains(&entry.name));
+        // Restore `default` last, because the caller may no longer be an administrator afterwards.
+        entries.sort_by_key(|entry| entry.name == DEFAULT_KEYSPACE);
         super::warn_of_different_moments(&entries);
         // A wrong endpoint or user should fail once, not for each keyspace.
         client.keyspace(DEFAULT_KEYSPACE).await?;
@@ -91,7 +93,7 @@ impl DirectoryRestore<'_> {
         )?;
         report.check(
             "the cluster lacks the data of",
-            "Remove the causes and retry this command, or name these keyspaces in --except",
+            "Remove the causes and retry this command, or name these keyspaces in --except. If default has brought users, add --user",
         )
     }
 
@@ -122,7 +124,7 @@ impl DirectoryRestore<'_> {
         file: PathBuf,
     ) -> Result<Outcome> {
         let is_of_all = self.args.name.is_none();
-        if is_present(client, entry, !is_of_all).await? {
+        if is_present(client, entry, &file, !is_of_all).await? {
             if is_of_all && entry.name == DEFAULT_KEYSPACE {
                 if self.args.configure_default {
                     adapted?;
@@ -133,12 +135,13 @@ impl DirectoryRestore<'_> {
         }
         adapted?;
         let scratch = tempfile::tempdir().map_err(Exit::io)?;
-        let view = convert(file, entry.revision()?, scratch.path()).await?;
+        let view = convert(file.clone(), entry.revision()?, scratch.path()).await?;
         let mut create = pb::KeyspaceCreateRequest {
             reuse_name: self.args.reuse_name,
             anonymous: is_of_all || self.args.anonymous,
             bump_revision: self.args.bump_revision,
             had_clients: true,
+            copy_of: self.protected_original(client).await?.unwrap_or_default(),
             ..entry.request()
         };
         let mut attempts_left = ATTEMPTS;
@@ -154,7 +157,9 @@ impl DirectoryRestore<'_> {
             match sent.await {
                 Ok(_) => return Ok(Outcome::Restored),
                 // Only the response may have been lost.
-                Err(_) if is_present(client, entry, false).await? => return Ok(Outcome::Restored),
+                Err(_) if is_present(client, entry, &file, false).await? => {
+                    return Ok(Outcome::Restored);
+                }
                 Err(error) if error.is(&keyspace::Error::KeyspaceNameUsed) => {
                     return Err(Exit::failed(
                         "a deleted keyspace had this name, and its certificates and ports would give access. If they \
@@ -174,6 +179,17 @@ impl DirectoryRestore<'_> {
                 Err(_) => {}
             }
         }
+    }
+
+    /// The original of a keyspace that gets another name, if it has its own encrypted target. The cluster gives that to the new one, too.
+    async fn protected_original(&self, client: &Client) -> Result<Option<String>> {
+        let (Some(name), Some(_)) = (&self.args.name, &self.args.new_name) else { return Ok(None) };
+        let answer = client.backup_archives(Some(name)).await?;
+        let is_protected = |target: &pb::BackupTarget| {
+            !target.is_of_cluster
+                && target.location.as_ref().is_some_and(|one| !one.key_file.is_empty())
+        };
+        Ok((answer.is_backed_up && answer.targets.iter().any(is_protected)).then(|| name.clone()))
     }
 
     /// Adds the saved configuration to an existing `default`, or says that it is missing.
@@ -228,7 +244,7 @@ async fn convert(file: PathBuf, revision: i64, scratch: &Path) -> Result<mvcc::V
 ///
 /// # Errors
 /// If it exists without the data of the backup, and this command may not replace it.
-async fn is_present(client: &Client, entry: &Entry, is_named: bool) -> Result<bool> {
+async fn is_present(client: &Client, entry: &Entry, file: &Path, is_named: bool) -> Result<bool> {
     let Entry { name, content, .. } = entry;
     let saved = match content {
         Content::Saved { revision } => *revision,
@@ -246,26 +262,52 @@ async fn is_present(client: &Client, entry: &Entry, is_named: bool) -> Result<bo
             Err(error) if is_not_found(&error) => return Ok(false),
             found => found?,
         };
-        let existing = Existing {
+        let mut existing = Existing {
             is_ready: keyspace.is_ready,
             history: entry.history_of(&keyspace),
             condition: condition(&keyspace, saved),
         };
+        if request.is_default
+            && keyspace.is_ready
+            && keyspace.revision == mvcc::Revision::FIRST.0
+            && matches!(existing.condition, Condition::Sound | Condition::Behind)
+            && entry.revision().is_ok()
+        {
+            existing.condition = condition_without_keys(client, file, saved).await?;
+        }
         // Without a leader, the report may come from a replica that is behind.
         let may_catch_up =
             keyspace.leader == 0 && began.elapsed() < client.config().request_timeout;
         match decide(request, Some(existing)) {
             Action::Keep => return Ok(true),
-            Action::Create | Action::Replace => return Ok(false),
+            Action::Create | Action::Replace | Action::ReplaceIfUnused => return Ok(false),
             Action::Refuse(Obstacle::Behind) if may_catch_up => tokio::time::sleep(POLL).await,
             Action::Refuse(obstacle) => {
                 return Err(Exit::failed(explain(obstacle, name, &keyspace, saved)));
             }
-            Action::AwaitJob | Action::ReplaceIfUnused => {
-                unreachable!("only continuous backups have these actions")
-            }
+            Action::AwaitJob => unreachable!("only a continuous backup has a job to wait for"),
         }
     }
+}
+
+/// The condition of a `default` that has never had a key. Many clusters use it only for their administrators, so its users count, too.
+async fn condition_without_keys(client: &Client, file: &Path, saved: i64) -> Result<Condition> {
+    let failed =
+        |error: &dyn std::fmt::Display| Exit::failed(format!("{}: {error}", file.display()));
+    let opened = std::fs::File::open(file).map_err(|error| failed(&error))?;
+    let snapshot = bolt::etcd::Snapshot::open(opened, bolt::Limits::default());
+    let auth = snapshot.and_then(|snapshot| snapshot.auth()).map_err(|error| failed(&error))?;
+    let request = proto::etcdserverpb::AuthStatusRequest {};
+    let status: proto::etcdserverpb::AuthStatusResponse =
+        client.call(client::Safety::Read, proto::method::auth::STATUS, &request).await?;
+    // The revision of the users begins at 1, too.
+    Ok(if saved == mvcc::Revision::FIRST.0 && auth.revision <= status.auth_revision.max(1) {
+        Condition::Sound
+    } else if status.auth_revision <= 1 {
+        Condition::Unused
+    } else {
+        Condition::Behind
+    })
 }
 
 fn condition(keyspace: &pb::Keyspace, saved: i64) -> Condition {
@@ -305,13 +347,14 @@ fn explain(obstacle: Obstacle, name: &str, keyspace: &pb::Keyspace, saved: i64) 
         Obstacle::Behind => {
             let problem = match keyspace.revision {
                 0 => "it exists, but none of its replicas responds".to_owned(),
+                found if found == saved => "it lacks changes of users that the backup has".to_owned(),
                 found => {
                     format!("it exists at revision {found}, but the backup has revision {saved}")
                 }
             };
             if is_default {
                 format!(
-                    "{problem}. Create the cluster with `quorate snapshot restore` from {name}.db"
+                    "{problem}. Restore into a new cluster without keys and users, or create the cluster with `quorate snapshot restore` from {name}.db"
                 )
             } else {
                 format!("{problem}. {REPLACE}")
