@@ -393,7 +393,8 @@ fn only_administrators_decide_where_data_goes() {
             secure.prints("backup list --keyspace shop", " gap ").ok()
         })?;
         secure.run(
-            "backup enable file://@own --keyspace=shop --interval=100ms; backup restore shop --as=copy",
+            "backup enable file://@own --encryption-key=@other.key --keyspace=shop --interval=100ms; \
+             backup restore shop --as=copy",
         )?;
         secure.uploaded("copy")?;
         refused(

@@ -478,7 +478,7 @@ fn a_failing_store_stops_no_client_and_is_a_problem() {
         // A directory on a small file system is a store that can be full.
         let disk = e2e::disk::SmallDisk::mount(8)?;
         world.administer(&format!(
-            "backup enable file://{} --keyspace=shop --interval=1s",
+            "backup enable file://{} --encryption-key=@backup.key --keyspace=shop --interval=1s",
             disk.path().display()
         ))?;
         disk.take_all()?;

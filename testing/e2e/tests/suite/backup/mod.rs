@@ -2,7 +2,9 @@
 
 mod commands;
 mod continuous;
+mod development_builds;
 mod limits;
 mod lives;
 mod object_stores;
 pub(crate) mod procedures;
+mod targets;

@@ -252,9 +252,9 @@ fn copies_and_directories_keep_the_option_and_a_snapshot_says_what_it_lacks() ->
     site.run("backup restore imported --from @saved/orders.db")?;
     let save = |keyspace| site.run(&format!("--keyspace={keyspace} snapshot save @etcd.db"));
     for keyspace in ["orders", "payments", "restored", "imported"] {
-        ensure!(save(keyspace)?.contains("cannot contain the option --commit-wait"), "{keyspace}");
+        ensure!(save(keyspace)?.contains("the setting commit-wait"), "{keyspace}");
     }
-    ensure!(!save("plain")?.contains("Warning"));
+    ensure!(!save("plain")?.contains("commit-wait"));
     // The commands use the first node, which has no replica of this keyspace.
     site.run("keyspace update plain --commit-wait")?;
     let get_at = |time_ms| site.run(&format!("--keyspace=plain get k --at={}", date(time_ms)?));
@@ -266,6 +266,6 @@ fn copies_and_directories_keep_the_option_and_a_snapshot_says_what_it_lacks() ->
     get_at(now_ms()? + 50_000)?;
 
     site.run("--keyspace=plain guard add /jobs/ --lock /lock")?;
-    ensure!(save("plain")?.contains("cannot contain the guards"));
+    ensure!(save("plain")?.contains("the guards in"));
     Ok(())
 }
