@@ -62,7 +62,7 @@ impl<'a> Admitted<'a> {
         limits: &Limits,
     ) -> Result<Self, Refusal> {
         let request = &command.request;
-        let (class, growth_bytes) = (Class::of(request), request.growth_bytes(limits));
+        let (class, growth_bytes) = (Class::of(request), request.growth_bytes());
         let quota_bytes = limits.quota_bytes.filter(|_| growth_bytes > 0).unwrap_or(u64::MAX);
         let spare_bytes = quota_bytes.saturating_sub(usage.size_bytes + growth_bytes);
         if spare_bytes == 0 {

@@ -41,9 +41,6 @@ pub struct Limits {
     pub quota_bytes: Option<u64>,
     /// The total length of the keys that the next request may delete. [`Machine::limit_deletions`](crate::Machine::limit_deletions) sets it.
     pub deleted_key_bytes_max: Option<u64>,
-    /// Whether new users, roles and permissions add data like a put. In etcd they do not, but a tenant could fill the
-    /// disks with them.
-    pub users_count_as_data: bool,
     /// The maximum number of proposals that were evaluated but not applied yet.
     pub max_proposals_in_flight: usize,
     /// The maximum length of the name of a user or a role. Tokens contain the name, and must fit into a header.
@@ -77,7 +74,6 @@ impl Default for Limits {
             lease_extension: Duration::from_secs(1),
             quota_bytes: None,
             deleted_key_bytes_max: None,
-            users_count_as_data: false,
             max_proposals_in_flight: 1 << 14,
             name_bytes_max: 4096,
             bcrypt_cost_max: 14,

@@ -299,22 +299,17 @@ impl Request {
     }
 
     /// How much the request may add to the size of the state, in bytes. This is the estimate that counts for the quota.
-    /// It is 0 for requests that only read or delete.
+    /// It is 0 for requests that only read or delete, and for changes of users and roles. Those must work without space, as in etcd, and
+    /// [`Limits::accounts_bytes_max`] bounds them.
     #[must_use]
-    pub fn growth_bytes(&self, limits: &Limits) -> u64 {
-        let of_users = |bytes: usize| if limits.users_count_as_data { bytes as u64 } else { 0 };
+    pub fn growth_bytes(&self) -> u64 {
         match self {
             Request::Put(put) => quota::put(put),
             Request::Txn(txn) => quota::txn(txn),
             Request::Subrequest(subrequest) => subrequest.puts().map(quota::put).sum(),
             Request::LeaseGrant(_) => quota::LEASE_BYTES,
             Request::Replay(replay) => replay.growth_bytes(),
-            Request::UserAdd(request) => of_users(request.encoded_len()),
-            Request::UserChangePassword(request) => of_users(request.encoded_len()),
-            Request::UserGrantRole(request) => of_users(request.encoded_len()),
-            Request::RoleAdd(request) => of_users(request.encoded_len()),
             Request::GuardAdd(guard) => guard.encoded_len() as u64,
-            Request::RoleGrantPermission(request) => of_users(request.encoded_len()),
             _ => 0,
         }
     }
@@ -323,7 +318,7 @@ impl Request {
     #[must_use]
     pub fn growth_bytes_max(&self, limits: &Limits) -> u64 {
         let kept_bytes = if self.keeps_values() { limits.write_batch_bytes_max as u64 } else { 0 };
-        self.growth_bytes(limits).saturating_add(kept_bytes)
+        self.growth_bytes().saturating_add(kept_bytes)
     }
 
     /// Whether it has a put with `ignore_value`.
@@ -336,7 +331,7 @@ impl Request {
         }
     }
 
-    /// Whether the request can write much more than its own size, although it adds nothing to the quota.
+    /// Whether the request can write much, although it adds nothing to the quota.
     #[must_use]
     pub fn deletes(&self) -> bool {
         matches!(
@@ -350,7 +345,12 @@ impl Request {
                     ..
                 })
                 | Request::GuardRemove(_)
+                | Request::UserAdd(_)
+                | Request::UserChangePassword(_)
+                | Request::UserGrantRole(_)
                 | Request::UserRevokeRole(_)
+                | Request::RoleAdd(_)
+                | Request::RoleGrantPermission(_)
                 | Request::RoleRevokePermission(_)
                 | Request::RoleDelete(_)
         )

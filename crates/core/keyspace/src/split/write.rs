@@ -234,7 +234,7 @@ impl WriteContext {
 
         // 4. The coordinator has checked the quota, but knows neither the writes in flight nor the values that puts keep. The write that
         //    raises the alarm is no intent, so the attempt fails.
-        let growth_bytes = command.request.growth_bytes(limits) + draft.kept_bytes as u64;
+        let growth_bytes = command.request.growth_bytes() + draft.kept_bytes as u64;
         let size_bytes = (usage.size_bytes + growth_bytes).saturating_add(self.other_bytes);
         if growth_bytes > 0 && limits.quota_bytes.is_some_and(|quota| size_bytes >= quota) {
             let summary = Summary { exceeds_quota: true, ..Summary::default() };

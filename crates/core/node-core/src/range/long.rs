@@ -292,9 +292,7 @@ impl<E: Engine> Turn<'_, E> {
         }
         let origin = busy.origin;
         if is_short
-            && busy.stage.command().is_some_and(|command| {
-                command.request.growth_bytes(&self.group.machine.config().limits) > 0
-            })
+            && busy.stage.command().is_some_and(|command| command.request.growth_bytes() > 0)
         {
             self.answer(origin, Err(Error::NoSpace));
             self.end_long(now);

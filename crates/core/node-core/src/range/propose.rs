@@ -78,7 +78,7 @@ impl<E: Engine> Turn<'_, E> {
         if request.deletes() {
             self.limit_deletions();
         }
-        match self.group.growth_bytes(request) {
+        match request.growth_bytes() {
             0 => Ok(()),
             _ if self.is_short_of_space() => Err(Error::NoSpace),
             _ => self.group.observe_size(request),

@@ -223,7 +223,7 @@ impl<E: Engine> Turn<'_, E> {
     /// Whether the request must wait because the memtables are too large (`throttle.rs`), or because the range has used its
     /// share (`share.rs`). With full disks, it is refused instead.
     fn is_paused(&mut self, now: Duration, request: &Request) -> bool {
-        if self.group.growth_bytes(request) == 0 {
+        if request.growth_bytes() == 0 {
             return request.deletes() && self.holds_back_deletions();
         }
         !self.is_short_of_space()

@@ -215,7 +215,7 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     fn admit(&mut self, now: Duration, deadline: Duration, origin: Origin, command: Command) {
-        let requests = 1 + self.group.growth_bytes(&command.request) / BYTES_PER_REQUEST;
+        let requests = 1 + command.request.growth_bytes() / BYTES_PER_REQUEST;
         self.group.share.used += requests;
         if let Some(all) = self.share_of_keyspace() {
             all.requests += requests;

@@ -41,11 +41,6 @@ impl RowBytes {
 }
 
 impl<E: Engine> Group<E> {
-    /// See [`Request::growth_bytes`].
-    pub(crate) fn growth_bytes(&self, request: &Request) -> u64 {
-        request.growth_bytes(&self.machine.config().limits)
-    }
-
     /// The part of the size that is in the memtables.
     pub(crate) fn memtable_bytes(&self) -> u64 {
         let state = self.machine.state();
