@@ -4,12 +4,15 @@
 //! disk. So [`Repeats`] counts the messages of each log call. It writes the first [`REPEATS_MAX`] of them, and then one
 //! per [`REPEATS_INTERVAL`]. At the end of each interval, it writes how many were suppressed. The limit applies to all
 //! levels except `debug`, which an operator enables to see every message.
+//!
+//! Each output [hides](text::secrets::hide) the secrets that a message quotes.
 
 pub(crate) mod audit;
 mod json;
 mod recent;
 pub(crate) mod rotation;
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,9 +20,10 @@ use std::time::{Duration, Instant};
 
 use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Level, Subscriber};
+use tracing::{Event, Level, Subscriber, span};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{Registry, reload};
 
 use self::json::Json;
@@ -81,8 +85,38 @@ fn subscriber(
             rotation: logging.rotation.clone().map(Rotation::new),
         });
     let lines = if logging.json { lines.event_format(Json).boxed() } else { lines.boxed() };
-    let outputs = Registry::default().with(filter).with(lines).with(journal).with(recent.clone());
+    let outputs = Registry::default()
+        .with(filter)
+        .with(lines)
+        .with(journal.map(Journal))
+        .with(recent.clone());
     (outputs.with(repeats), Log { level, recent })
+}
+
+/// systemd's journal, which takes the fields of a message unchanged. So a message with a secret goes to the standard error instead, which
+/// systemd adds to the journal.
+struct Journal(tracing_journald::Layer);
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Journal {
+    fn on_new_span(
+        &self,
+        attributes: &span::Attributes<'_>,
+        id: &span::Id,
+        context: Context<'_, S>,
+    ) {
+        self.0.on_new_span(attributes, id, context);
+    }
+
+    fn on_record(&self, id: &span::Id, values: &span::Record<'_>, context: Context<'_, S>) {
+        self.0.on_record(id, values, context);
+    }
+
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
+        match text::secrets::hide(&json::line(event).unwrap_or_default()) {
+            Cow::Borrowed(_) => self.0.on_event(event, context),
+            Cow::Owned(line) => drop(writeln!(io::stderr(), "{line}")),
+        }
+    }
 }
 
 /// The running log.
@@ -228,6 +262,10 @@ struct Outputs {
 
 impl Write for Outputs {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let mut written = Ok(line.len());
+        let line = String::from_utf8_lossy(line);
+        let line = text::secrets::hide(&line);
+        let line = line.as_bytes();
         let write = |output: &LogOutput| match output {
             LogOutput::Stderr => io::stderr().write_all(line),
             LogOutput::Stdout => io::stdout().write_all(line),
@@ -239,7 +277,6 @@ impl Write for Outputs {
             },
         };
         // If one output fails, the others must still receive the line.
-        let mut written = Ok(line.len());
         for output in &self.outputs {
             if let Err(error) = write(output) {
                 written = Err(error);
@@ -319,6 +356,16 @@ mod tests {
         };
         let messages: Vec<_> = written.iter().map(message).collect();
         assert_eq!(messages, ["news", "DEBUG", "detail", "news", "ERROR", "INFO", "news"]);
+    }
+
+    #[test]
+    fn a_line_hides_secrets_and_remains_json() {
+        let written = lines(0, |_, _| {
+            tracing::warn!(url = ?"https://a:hunter2@b/c?sig=hunter2", "cannot reach {}", "s3://a:hunter2@b");
+        });
+        let line: serde_json::Value = serde_json::from_str(&written[0]).unwrap();
+        assert_eq!(line["msg"], "cannot reach s3://(hidden)@b");
+        assert_eq!(line["url"], "\"https://(hidden)@b/c?sig=(hidden)\"");
     }
 
     #[test]

@@ -120,8 +120,8 @@ pub use imported::{
     check_state,
 };
 pub use keyspace::auth::{
-    Administrators, Caller, Identity, Login, Need, Permissions, Proof, check_password_cost, login,
-    roles, user_with_costly_password, users,
+    Administrators, Caller, Identity, Login, Need, Permissions, Proof, binds_tokens_to_passwords,
+    check_password_cost, login, password_hash, roles, user_with_costly_password, users,
 };
 pub use keyspace::check::{Check, HashReport};
 pub use keyspace::lease::{lease_ttl, leases};

@@ -95,7 +95,7 @@ pub(crate) struct UserRow {
     pub(crate) roles: Vec<String>,
     #[prost(message, optional, tag = "4")]
     pub(crate) options: Option<proto::authpb::UserAddOptions>,
-    /// The user's simple tokens of earlier auth revisions are invalid.
+    /// The user's tokens of earlier auth revisions are invalid.
     #[prost(uint64, tag = "100")]
     pub(crate) tokens_from: u64,
 }

@@ -11,6 +11,7 @@ use api::{Call, Context, Failure};
 use proto::quorate::peer as peer_pb;
 use proto::quorate::v1 as pb;
 use serde_json::{Map, Value};
+use text::secrets;
 
 use crate::keyspaces::administer_locally;
 use crate::peer::{REPORT_TIMEOUT, ask, node_of};
@@ -78,7 +79,10 @@ pub(crate) async fn bundle(
         }
     }
     let placement = Some(nodes::placement(own(), Default::default()).await?);
-    let jobs = jobs::list(own(), pb::JobListRequest { ended: true, id: 0 }).await?.jobs;
+    let mut jobs = jobs::list(own(), pb::JobListRequest { ended: true, id: 0 }).await?.jobs;
+    for job in &mut jobs {
+        hide_keys(&mut job.status);
+    }
     let slow_calls = without_keys_and_users(slow_calls);
     let status = Some(status);
     Ok(pb::BundleResponse { status, events, placement, jobs, ranges, dumps, slow_calls, charts })
@@ -113,8 +117,9 @@ fn log_line_without_keys(line: &str) -> Option<String> {
 }
 
 /// Removes all text between double quotes, which is how messages show keys. Even the boundary of a range can be a client's key, if the
-/// range was split automatically.
+/// range was split automatically. Also hides secrets.
 fn hide_keys(text: &mut String) {
+    *text = secrets::hide(text).into_owned();
     let mut is_quoted = false;
     let mut is_escaped = false;
     text.retain(|one| {
@@ -132,7 +137,8 @@ pub(crate) async fn dump(
     let problems = status::own_problems(node_of(&context)?);
     let default = context.api.keyspaces.get(catalog::DEFAULT_KEYSPACE);
     let metrics = api::metrics_page(default.as_ref().unwrap_or(&context.keyspace));
-    let settings = context.api.config.shown_settings.clone();
+    let settings = context.api.config.shown_settings.iter();
+    let settings = settings.map(|setting| secrets::hide(setting).into_owned()).collect();
     let process_log = context.api.config.log.clone();
     let (log, system) = run_blocking(move || {
         let lines = process_log.map(|log| log.recent_lines()).unwrap_or_default();

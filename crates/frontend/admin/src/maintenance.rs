@@ -101,6 +101,8 @@ pub(crate) async fn snapshot(
     let slot = keyspace.pools.snapshot(keyspace.tenant_id(), context.client().is_node).await;
     let status = keyspace.sized_status().await?;
     let (cancel, view) = keyspace.pools.running.begin(keyspace.tenant_id(), &keyspace.node.view());
+    // The caller may have lost its role while it was waiting for the slot, and the view has the writes since then.
+    context.require(Need::Root).await?;
     let header = keyspace.header(view.revision());
     let members = context.api.keyspaces.catalog().node.view().members()?;
     let description = etcd_snapshot::Description {

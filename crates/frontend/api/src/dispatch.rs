@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use keyspace::Request as EtcdRequest;
+use keyspace::{Error, Request as EtcdRequest};
 
 use crate::api::Api;
-use crate::call::{Call, CallHead, StateCall};
+use crate::call::{Call, CallHead, Method, StateCall};
 use crate::client::Client;
 use crate::context::{Context, ToOpen};
 use crate::failure::Failure;
@@ -77,10 +77,19 @@ impl PendingCall {
                 }
                 (Ok(()), form) => Box::pin(run_waiting(context, form, requests, responder)).await,
             };
+            let outcome = outcome.map_err(|failure| without_secrets(context.call, failure));
             context.finish(outcome.as_ref().err());
             outcome.map(|message| Reply { message, staleness: context.staleness.get() })
         }
     }
+}
+
+/// The error of an administrative call may quote its arguments.
+fn without_secrets(call: Call, mut failure: Failure) -> Failure {
+    if call.concerns_cluster() {
+        failure.message = text::secrets::hide(&failure.message).into_owned().into();
+    }
+    failure
 }
 
 /// Runs a call with one request and one response.
@@ -108,7 +117,7 @@ async fn run_unary(
     }
 }
 
-/// Runs a stream, or a call that may wait for other clients, until it ends or its connection is interrupted.
+/// Runs a stream, or a call that may wait for other clients, until it ends, loses its permission, or its connection is interrupted.
 async fn run_waiting(
     context: &Rc<Context>,
     form: Form,
@@ -116,6 +125,7 @@ async fn run_waiting(
     responder: &impl Responder,
 ) -> Result<Option<Bytes>, Failure> {
     Box::pin(context.open_stream()).await?;
+    Box::pin(context.begin_permit()).await;
     let out = OnceCell::new();
     let open = || Rc::clone(out.get_or_init(|| responder.open()));
     let mut stop = pin!(responder.interrupted());
@@ -139,6 +149,7 @@ async fn run_waiting(
     };
     tokio::select! {
         biased;
+        refusal = Box::pin(context.revoked()) => Err(refusal.after_other_steps()),
         outcome = running => outcome,
         () = &mut stop => Err(context.stopped()),
     }
@@ -210,19 +221,41 @@ fn unary(
             Err(failure) => failure,
             response => return response,
         };
-        let has_one_step =
-            matches!(context.call, Call::Unlock | Call::Resign | Call::Proclaim | Call::Alarm);
-        if !failure.is_no_replica()
-            || !(has_one_step || context.call.is_retryable() || context.is_resumable.get())
-        {
-            return Err(failure.after_other_steps());
-        }
-        if context.may_forward(&failure) {
+        let is_service = matches!(context.call.method(), Method::Service(_));
+        let may_repeat = (is_service && !context.is_enqueued.get())
+            || context.call.is_retryable()
+            || context.is_resumable.get();
+        let outcome = if !failure.is_no_replica() || !may_repeat {
+            Err(failure)
+        } else if context.may_forward(&failure) {
             Box::pin(context.forward_unary(message)).await
         } else {
-            Err(failure)
-        }
+            // The node that has forwarded the call tries another one.
+            return Err(failure);
+        };
+        outcome.map_err(|failure| {
+            if may_have_had_effect(context, &failure) {
+                failure.after_other_steps()
+            } else {
+                failure
+            }
+        })
     })
+}
+
+/// Whether a handler may have changed something before the step that has failed.
+fn may_have_had_effect(context: &Context, failure: &Failure) -> bool {
+    match context.call.method() {
+        Method::State(_) | Method::Service(_) => context.is_enqueued.get(),
+        // Without an effect, this failure would make the forwarding node repeat the call.
+        Method::Admin(_) if failure.is_no_replica() => true,
+        Method::Admin(_) => {
+            let has_one_change =
+                matches!(context.call, Call::KeyspaceCompact | Call::KeyspaceResetRoot);
+            // A password is hashed before the first change.
+            !has_one_change && !failure.is(Error::PasswordTooLong)
+        }
+    }
 }
 
 fn watch<'a>(

@@ -74,6 +74,9 @@ pub struct Keyspace {
     interruption: Notify,
     /// Notified when the watches should look for a replica that has a leader.
     pub(crate) stranded: Notify,
+    /// Notified when [`Keyspace::notice_users`] finds a change.
+    pub(crate) users_changed: Notify,
+    noticed_users: Cell<Option<u64>>,
     leaderless_ticks: Cell<u32>,
     unused_ticks: Cell<u32>,
 }
@@ -156,8 +159,11 @@ impl Keyspaces {
         loop {
             interval.tick().await;
             self.catalog().check_leader();
+            self.catalog().notice_users();
             self.others.borrow_mut().retain(|_, open| {
                 open.keyspace.check_leader();
+                // A change of the users is no commit, so nothing else wakes an idle stream.
+                open.keyspace.notice_users();
                 open.keyspace.watches.signal_starved();
                 open.keyspace.watches.measure_lags();
                 open.is_needed()
@@ -235,6 +241,8 @@ impl Open {
             first_feed: Cell::new(Some(first_feed)),
             interruption: Notify::new(),
             stranded: Notify::new(),
+            users_changed: Notify::new(),
+            noticed_users: Cell::new(None),
             leaderless_ticks: Cell::new(0),
             unused_ticks: Cell::new(0),
         });
@@ -329,6 +337,19 @@ impl Keyspace {
     /// Whether authentication is enabled, as far as this member has applied the log.
     pub fn is_auth_enabled(&self) -> Result<bool, Error> {
         self.permissions.borrow_mut().is_enabled(&self.node.view())
+    }
+
+    /// Looks whether the users, the roles or the authentication have changed. If so, the long calls check their permissions again.
+    pub(crate) fn notice_users(&self) {
+        let changes = self.permissions.borrow_mut().changes(&self.node.view()).ok();
+        if self.noticed_users.replace(changes) != changes {
+            self.users_changed.notify_waiters();
+        }
+    }
+
+    /// A number for the state that [`Keyspace::notice_users`] has last seen. `None` if it could not read one.
+    pub(crate) fn noticed_users(&self) -> Option<u64> {
+        self.noticed_users.get()
     }
 
     /// Waits until the keyspace is deleted or moves away, or, if `require_leader` is set, until it has had no leader for too long.

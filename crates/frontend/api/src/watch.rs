@@ -310,6 +310,8 @@ impl Watches {
 
     /// Signals the streams that have messages. If the state could not be read, replaces the hub and ends all streams.
     fn notify<T>(&self, keyspace: &Keyspace, outcome: Result<T, ReadError>) {
+        // The new messages may have values that were written after a revocation.
+        keyspace.notice_users();
         let crate::status::RaftStatus { term, cluster_id, .. } = keyspace.raft_status();
         if let Err(error) = outcome {
             tracing::error!(keyspace = keyspace.node.keyspace_name(), %error, "watches end because the state cannot be read");
@@ -478,6 +480,7 @@ fn receive(keyspace: &Keyspace, generation: u64, id: QueryId, answer: Option<Ans
     node.rate().charge(Lane::Calls, Cost::of_rows(rows.unwrap_or(0)));
     if generation == watches.generation.get() {
         watches.hub.borrow_mut().answer(watches.now(), id, answer.and_then(Answer::into_events));
+        keyspace.notice_users();
         watches.wake.notify_one();
     }
 }

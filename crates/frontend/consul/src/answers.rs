@@ -1,7 +1,7 @@
 //! Serves reads, also those that block until their result changes.
 //!
 //! A change wakes all readers of its topic. The first one encodes the new answer, and the others send the same bytes. Each still asks
-//! the keyspace for its permission, because a query may have waited for minutes.
+//! the keyspace for its permission, because a query may have waited for minutes. So does each reader after a change of the users.
 //!
 //! An empty list of entries has the index of *all* entries, as in Consul. Spring blocks on its prefixes one after the other, and most of
 //! them are empty. It only gets to a changed prefix because that change also ends its wait on the empty ones.
@@ -141,6 +141,7 @@ impl Answers {
             Instant::now() + options.wait + options.wait / JITTER_FRACTION * jitter / 256;
         let mut has_its_turn = false;
         loop {
+            let checked_at = Instant::now();
             let shared = self.current(caller, client, query).await?;
             let Answer { index, revision, .. } = shared.answer;
             let shown = shown_index(caller, query, &shared);
@@ -173,6 +174,7 @@ impl Answers {
                 () = waiter.any_write(entries.as_deref(), known) => has_its_turn = true,
                 () = tokio::time::sleep_until(deadline) => {}
                 () = caller.consul.draining() => {}
+                () = waiter.datacenter.change_of_users_after(checked_at) => {}
                 // A node that is cut off sees no change. The next read fails, so that the client does not go on believing in its lock.
                 () = waiter.datacenter.unconfirmed.notified(), if is_linearizable => {}
                 error = waiter.datacenter.quorum.lost(), if is_linearizable => return Err(error),
@@ -187,7 +189,25 @@ impl Answers {
         client: &Client,
         query: &Query,
     ) -> Result<Rc<SharedAnswer>, Error> {
-        let needed = authorize(caller, query.spans(), caller.consistency).await?;
+        let permitted_at = authorize(caller, query.spans(), caller.consistency).await?;
+        let shared = self.not_before(caller, client, query, permitted_at).await?;
+        // The answer may have a value that was written after the check, and after a revocation.
+        if shared.answer.revision > permitted_at
+            && shared.subscription.has_changed_after(permitted_at)
+        {
+            authorize(caller, query.spans(), caller.consistency).await?;
+        }
+        Ok(shared)
+    }
+
+    /// Returns an answer that has all changes up to the revision `needed`.
+    async fn not_before(
+        &self,
+        caller: &Caller<'_>,
+        client: &Client,
+        query: &Query,
+        needed: i64,
+    ) -> Result<Rc<SharedAnswer>, Error> {
         caller.catch_up(needed).await?;
         let mirror = caller.mirror().await?;
         let subscription = mirror.subscribe(query.topic());

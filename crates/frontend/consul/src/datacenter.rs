@@ -16,7 +16,7 @@ use discovery::reconciliation::Reconciliation;
 use discovery::{Consistency, Error, ErrorKind, Host as _, layout};
 use node::retry::{self, Backoff};
 use node::{Problem, ProblemKind};
-use tokio::sync::{Mutex, Notify, Semaphore};
+use tokio::sync::{Mutex, Notify, Semaphore, watch};
 use tokio::time::Instant;
 
 use crate::Consul;
@@ -84,6 +84,8 @@ pub(crate) struct Datacenter {
     /// Notified when the mirror has failed to confirm that it is current.
     pub(crate) unconfirmed: Notify,
     pub(crate) quorum: Quorum,
+    /// When this node has last seen that the users, the roles or the authentication are new.
+    users_changed_at: watch::Sender<Instant>,
     /// The number of blocking queries.
     pub(crate) waiters: Cell<usize>,
     /// The queries on empty lists take turns when a write elsewhere wakes them.
@@ -114,6 +116,7 @@ impl Datacenter {
             reports: RefCell::default(),
             unconfirmed: Notify::new(),
             quorum: Quorum::default(),
+            users_changed_at: watch::Sender::new(Instant::now()),
             waiters: Cell::new(0),
             empty_lists: Mutex::default(),
             large_answer: RefCell::default(),
@@ -221,7 +224,28 @@ impl Datacenter {
         tokio::select! {
             () = consul.node().watchdog().run_for(Owner::Mirror(self.id.0), self.run_mirrors(&consul)) => {}
             never = self.quorum.follow(consul.node().election_timeout(), read) => match never {},
+            never = self.follow_users(&consul) => match never {},
         }
+    }
+
+    /// A change of the users is no event of the mirror, so this asks for it.
+    async fn follow_users(&self, consul: &Consul) -> Infallible {
+        let mut known = None;
+        loop {
+            if let Ok(status) = Dispatcher::of_node(&consul.api, &self.name).auth_status().await {
+                let current = (status.enabled, status.auth_revision);
+                if known.replace(current) != Some(current) {
+                    self.users_changed_at.send_replace(Instant::now());
+                }
+            }
+            tokio::time::sleep(CONFIRM_INTERVAL).await;
+        }
+    }
+
+    /// Waits until a permission that was checked at `time` may have ended.
+    pub(crate) async fn change_of_users_after(&self, time: Instant) {
+        let mut changes = self.users_changed_at.subscribe();
+        changes.wait_for(|changed_at| *changed_at > time).await.expect("the sender is in `self`");
     }
 
     async fn run_mirrors(&self, consul: &Rc<Consul>) {

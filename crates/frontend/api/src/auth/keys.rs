@@ -89,7 +89,7 @@ impl Jwt {
             let method = method.parse().map_err(|_| JwtError::Method(method.to_owned()))?;
             Keys::common(method, private, public)?
         });
-        match tokens::sign(&jwt, super::tokens::Audience::DEFAULT, "test", 1, 1, None) {
+        match tokens::sign(&jwt, tokens::Audience::DEFAULT, tokens::Subject::NOBODY, 1, None) {
             Ok(token) if tokens::verify(&jwt, &token).is_none() => Err(JwtError::Mismatch),
             _ => Ok(jwt),
         }

@@ -11,6 +11,10 @@
 //! A token is only valid in the keyspace that issued it, although all keyspaces use the same keys for JSON Web Tokens. The catalog also
 //! accepts the tokens of `default`, because it has a copy of the administrators and the token key of `default`.
 //!
+//! A token names the password of its login. A copy of a disk has the key for tokens and counts its own auth revisions, so only the
+//! password tells whether a token from there has ended. The frontend compares it once, and lowers the token's auth revision to that of the
+//! compared state. From then on, the state machine knows the end of the token by its auth revision.
+//!
 //! # Simple tokens
 //!
 //! A simple token is signed with a key from the replicated state. So every node can verify it, also after a restart,
@@ -35,8 +39,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use catalog::{DEFAULT_KEYSPACE, KeyspaceId};
+use catalog::{Catalog as _, DEFAULT_KEYSPACE, KeyspaceId};
 use keyspace::{Caller, Command, Error, Identity, Proof, Request};
+use mvcc::View;
 use prometheus_client::metrics::gauge::Gauge;
 use quick_cache::sync::Cache;
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -44,11 +49,12 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 pub use keys::{Jwt, JwtError};
 pub use passwords::Passwords;
 pub(crate) use passwords::Sender;
+pub(crate) use tokens::Subject;
 
 use crate::config::ApiConfig;
 use crate::failure::Failure;
 use crate::keyspace::Keyspace;
-use crate::read_index::linearizable_view;
+use crate::read_index::{linearizable_view, view_unless_leaderless};
 use tokens::{Audience, Claims};
 
 /// The size of the key for simple tokens: that of the hash in HS256 (RFC 7518 §3.2).
@@ -95,6 +101,26 @@ struct Verified {
     /// The last second in which the token is valid, since 1970. An administrator's token is verified separately for `default`
     /// and for the catalog, and a use in either extends it for both.
     valid_until_s: Arc<AtomicU64>,
+    /// False while its password cannot be compared.
+    may_be_cached: bool,
+}
+
+/// A token that was signed for its keyspace.
+struct Checked {
+    claims: Claims,
+    password: Password,
+    /// Whether the token has claimed an auth revision that the keyspace has not reached.
+    is_from_later_state: bool,
+}
+
+/// The result of comparing the password of a token with that of its user.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Password {
+    Accepted,
+    /// The user has another password, or does not exist.
+    Refused,
+    /// The catalog has only the administrators. The token permits nothing there, until its user becomes one.
+    Unknown,
 }
 
 impl Authenticator {
@@ -155,12 +181,22 @@ pub(crate) async fn identify(
             None => Box::pin(verify(keyspace, connection, token)).await?,
         };
     let caller = verified.as_ref().and_then(|verified| verified.use_now(ttl));
-    connection.last_valid.replace(verified);
+    connection.last_valid.replace(verified.filter(|verified| verified.may_be_cached));
     match caller {
         Some(caller) => Ok(caller),
         None if keyspace.is_auth_enabled()? => Err(Error::InvalidAuthToken.into()),
         None => Ok(Caller::Anonymous),
     }
+}
+
+/// Like [`identify`], for a stream that another node has begun to serve. Its token may have expired since.
+pub(crate) async fn identify_continued(
+    keyspace: &Rc<Keyspace>,
+    token: &[u8],
+) -> Result<Caller, Failure> {
+    let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+    let verified = verify(keyspace, &ConnectionTokens::default(), token).await?;
+    Ok(verified.map_or(Caller::Anonymous, |verified| Caller::User(Arc::clone(&verified.identity))))
 }
 
 /// Checks the signature of a token, and remembers a valid one.
@@ -170,18 +206,22 @@ async fn verify(
     token: &[u8],
 ) -> Result<Option<Arc<Verified>>, Failure> {
     let Ok(text) = str::from_utf8(token) else { return Ok(None) };
-    let (claims, proof): (_, fn(u64) -> Proof) = match &keyspace.config.auth.jwt {
-        Some(jwt) => (verify_jwt(keyspace, connection, jwt, text).await?, Proof::Jwt),
-        None => (verify_simple(keyspace, text).await?, Proof::SimpleToken),
-    };
-    let audience = audience(keyspace);
-    let is_valid = |claims: &Claims| {
-        let is_administrator = keyspace.is_catalog() && claims.is_for(Audience::DEFAULT);
-        claims.has_begun(unix_time_s()) && (claims.is_for(audience) || is_administrator)
-    };
-    let Some(claims) = claims.filter(is_valid) else {
+    let mut checked = check(keyspace, connection, text).await?;
+    // The catalog gets a new password later than `default`, which has issued the token. Other keyspaces have caught up with the token.
+    if keyspace.is_catalog()
+        && checked
+            .as_ref()
+            .is_some_and(|one| one.is_from_later_state && one.password != Password::Accepted)
+    {
+        view_unless_leaderless(keyspace).await?;
+        checked = check(keyspace, connection, text).await?;
+    }
+    let Some(Checked { claims, password, .. }) =
+        checked.filter(|one| one.password != Password::Refused)
+    else {
         return Ok(None);
     };
+    let proof = if keyspace.config.auth.jwt.is_some() { Proof::Jwt } else { Proof::SimpleToken };
     let valid_until_s = match keyspace.authenticator.verified.get(token) {
         Some(known) => Arc::clone(&known.valid_until_s),
         None => Arc::new(AtomicU64::new(claims.valid_until_s())),
@@ -189,9 +229,63 @@ async fn verify(
     let identity = Identity { proof: proof(claims.revision()), name: claims.username };
     let token = token.into();
     let identity = Arc::new(identity);
-    let verified = Arc::new(Verified { token, keyspace_id: audience.id, identity, valid_until_s });
-    keyspace.authenticator.verified.insert(Arc::clone(&verified.token), Arc::clone(&verified));
+    let may_be_cached = password == Password::Accepted;
+    let verified = Arc::new(Verified {
+        token,
+        keyspace_id: keyspace.node.keyspace_id(),
+        identity,
+        valid_until_s,
+        may_be_cached,
+    });
+    if may_be_cached {
+        keyspace.authenticator.verified.insert(Arc::clone(&verified.token), Arc::clone(&verified));
+    }
     Ok(Some(verified))
+}
+
+/// Checks the signature, the keyspace and the password of a token.
+async fn check(
+    keyspace: &Rc<Keyspace>,
+    connection: &ConnectionTokens,
+    token: &str,
+) -> Result<Option<Checked>, Failure> {
+    let jwt = keyspace.config.auth.jwt.as_ref();
+    let (claims, view) = match jwt {
+        Some(jwt) => (verify_jwt(keyspace, connection, jwt, token).await?, keyspace.node.view()),
+        None => verify_simple(keyspace, token).await?,
+    };
+    let is_valid = |claims: &Claims| {
+        let is_administrator = keyspace.is_catalog() && claims.is_for(Audience::DEFAULT);
+        claims.has_begun(unix_time_s()) && (claims.is_for(audience(keyspace)) || is_administrator)
+    };
+    let Some(claims) = claims.filter(is_valid) else { return Ok(None) };
+    if jwt.is_some() && !claims.is_bound() {
+        // Another program has issued the token, and has chosen its auth revision.
+        return Ok(Some(Checked {
+            claims,
+            password: Password::Accepted,
+            is_from_later_state: false,
+        }));
+    }
+    let password = compare_password(keyspace, &view, &claims)?;
+    // With a future auth revision, the cached token would outlive the next password, and the next key.
+    let revision = keyspace.permissions.borrow_mut().revision(&view)?;
+    let is_from_later_state = claims.revision() > revision;
+    Ok(Some(Checked { claims: claims.not_after(revision), password, is_from_later_state }))
+}
+
+fn compare_password(keyspace: &Keyspace, view: &View, claims: &Claims) -> Result<Password, Error> {
+    if !claims.is_bound() {
+        // During an upgrade, clients also log in at nodes that do not bind their tokens.
+        let active = keyspace.node.catalog().view().version_record()?.active();
+        let is_required = keyspace::binds_tokens_to_passwords(active);
+        return Ok(if is_required { Password::Refused } else { Password::Accepted });
+    }
+    Ok(match keyspace::password_hash(view, &claims.username)? {
+        Some(hash) if claims.is_bound_to(&hash) => Password::Accepted,
+        None if keyspace.is_catalog() => Password::Unknown,
+        _ => Password::Refused,
+    })
 }
 
 fn audience(keyspace: &Keyspace) -> Audience<'_> {
@@ -220,9 +314,13 @@ async fn verify_jwt(
     Ok(Some(claims))
 }
 
-async fn verify_simple(keyspace: &Rc<Keyspace>, token: &str) -> Result<Option<Claims>, Failure> {
-    let Some((signed, suffix)) = token.rsplit_once('.') else { return Ok(None) };
-    let Ok(index) = suffix.parse() else { return Ok(None) };
+/// Also returns the view whose key has checked the signature.
+async fn verify_simple(
+    keyspace: &Rc<Keyspace>,
+    token: &str,
+) -> Result<(Option<Claims>, View), Failure> {
+    let (signed, suffix) = token.rsplit_once('.').unwrap_or_default();
+    let Ok(index) = suffix.parse() else { return Ok((None, keyspace.node.view())) };
     let stored = || keyspace.permissions.borrow_mut().token_key(&keyspace.node.view());
     let is_behind = if keyspace.is_catalog() {
         // The index may refer to the log of `default`, so it cannot be compared with the catalog's. Catch up only if the key is missing.
@@ -234,12 +332,9 @@ async fn verify_simple(keyspace: &Rc<Keyspace>, token: &str) -> Result<Option<Cl
         linearizable_view(keyspace).await?;
     }
     let view = keyspace.node.view();
-    let mut permissions = keyspace.permissions.borrow_mut();
-    let key = permissions.token_key(&view)?;
+    let key = keyspace.permissions.borrow_mut().token_key(&view)?;
     let claims = key.and_then(|key| tokens::verify(&Jwt::of_secret(&key)?, signed));
-    // An attacker with the key could claim a future auth revision. The cache would then keep that token valid after the key has changed.
-    let revision = permissions.revision(&view)?;
-    Ok(claims.filter(|claims| claims.has_index(suffix)).map(|claims| claims.not_after(revision)))
+    Ok((claims.filter(|claims| claims.has_index(suffix)), view))
 }
 
 /// Whether this cluster issued a token to an administrator, even if it has expired. This must be fast enough for every call, so it
@@ -255,19 +350,18 @@ pub(crate) fn is_of_administrator(catalog: &Keyspace, token: &[u8]) -> Result<bo
     Ok(jwt.zip(signed).is_some_and(|(jwt, (signed, _))| tokens::verify(&jwt, signed).is_some()))
 }
 
-/// Issues a token for a user whose password was correct at this auth revision.
+/// Issues a token for a login.
 ///
 /// # Errors
 /// [`Error::VerifyOnly`] without a private key. Errors of a write, if the cluster has no key for simple tokens yet.
 pub(crate) async fn issue(
     keyspace: &Rc<Keyspace>,
-    user: String,
-    revision: u64,
+    subject: Subject<'_>,
 ) -> Result<String, Failure> {
     let config = &keyspace.config.auth;
     let expires_s = unix_time_s().saturating_add(config.token_ttl.as_secs());
     if let Some(jwt) = &config.jwt {
-        return tokens::sign(jwt, audience(keyspace), &user, revision, expires_s, None);
+        return tokens::sign(jwt, audience(keyspace), subject, expires_s, None);
     }
     let key = token_key(keyspace).await?;
     let index = keyspace.node.view().applied().index;
@@ -275,8 +369,7 @@ pub(crate) async fn issue(
     let signed = tokens::sign(
         &Jwt::of_secret(&key).ok_or_else(|| Failure::internal("the key for tokens is empty"))?,
         audience(keyspace),
-        &user,
-        revision,
+        subject,
         expires_s.saturating_add(1),
         Some(index),
     )?;

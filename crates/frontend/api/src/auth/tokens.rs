@@ -1,9 +1,12 @@
 //! Signs and verifies JSON Web Tokens (RFC 7519) with the claims of etcd. So etcd and Quorate accept each other's tokens,
 //! and those of other programs that have the key.
 
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use catalog::{DEFAULT_KEYSPACE, KeyspaceId};
 use jsonwebtoken::{Header, Validation};
 use keyspace::Error;
+use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 
 use super::keys::{Jwt, Keys};
@@ -26,6 +29,8 @@ pub(super) struct Claims {
     keyspace_id: Option<f64>,
     /// The text after the last dot of a simple token.
     quorate_index: Option<String>,
+    /// The [`fingerprint`] of the password with which the user has logged in. Other issuers leave it out.
+    quorate_login: Option<String>,
     /// A limit for `revision` that the verifier has set.
     #[serde(skip)]
     revision_max: Option<u64>,
@@ -40,6 +45,28 @@ pub(super) struct Audience<'a> {
 
 impl Audience<'_> {
     pub(super) const DEFAULT: Self = Self { name: DEFAULT_KEYSPACE, id: KeyspaceId::DEFAULT };
+}
+
+/// A successful login, for which a token is issued.
+#[derive(Clone, Copy)]
+pub(crate) struct Subject<'a> {
+    pub(crate) user: &'a str,
+    /// The hash that the password has matched.
+    pub(crate) hash: &'a [u8],
+    /// The auth revision at which the user had that hash.
+    pub(crate) revision: u64,
+}
+
+impl Subject<'_> {
+    /// For a token that only tests its key.
+    pub(super) const NOBODY: Self = Self { user: "nobody", hash: &[], revision: 1 };
+}
+
+/// Identifies the hash of a password. The hash has a random salt, so its fingerprint neither helps to guess the password, nor can it be
+/// predicted.
+fn fingerprint(hash: &[u8]) -> String {
+    const BYTES: usize = 16;
+    BASE64_URL_SAFE_NO_PAD.encode(&digest(&SHA256, hash).as_ref()[..BYTES])
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "rounds down, and saturates")]
@@ -68,6 +95,16 @@ impl Claims {
         self.quorate_index.as_deref() == Some(text)
     }
 
+    /// Whether the token names the password of its login.
+    pub(super) fn is_bound(&self) -> bool {
+        self.quorate_login.is_some()
+    }
+
+    /// Whether the token is from a login with this hash. No login has an empty one.
+    pub(super) fn is_bound_to(&self, hash: &[u8]) -> bool {
+        !hash.is_empty() && self.quorate_login == Some(fingerprint(hash))
+    }
+
     pub(super) fn has_begun(&self, now_s: u64) -> bool {
         self.nbf.is_none_or(|first| whole(first) <= now_s)
     }
@@ -82,12 +119,12 @@ impl Claims {
 pub(super) fn sign(
     jwt: &Jwt,
     keyspace: Audience<'_>,
-    user: &str,
-    revision: u64,
+    Subject { user, hash, revision }: Subject<'_>,
     expires_s: u64,
     index: Option<u64>,
 ) -> Result<String, Failure> {
     let mut claims = serde_json::json!({ "revision": revision, "exp": expires_s });
+    claims["quorate_login"] = fingerprint(hash).into();
     if keyspace.name == DEFAULT_KEYSPACE {
         claims["username"] = user.into();
     } else {
@@ -130,18 +167,31 @@ pub(super) fn verify(jwt: &Jwt, token: &str) -> Option<Claims> {
 
 #[cfg(test)]
 mod tests {
-    use base64::Engine as _;
-    use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
-
     use super::*;
+
+    #[test]
+    fn a_token_is_bound_to_one_hash_and_never_to_a_missing_password() {
+        let jwt = Jwt::of_secret(&[7; 32]).unwrap();
+        let claims = |hash| {
+            let subject = Subject { hash, ..Subject::NOBODY };
+            verify(&jwt, &sign(&jwt, Audience::DEFAULT, subject, 1, None).unwrap()).unwrap()
+        };
+        assert!(claims(b"one").is_bound_to(b"one"));
+        assert!(!claims(b"one").is_bound_to(b"two"));
+        assert!(!claims(b"").is_bound_to(b""));
+    }
 
     #[test]
     fn the_header_of_a_forged_token_is_not_parsed() {
         let jwt = Jwt::of_secret(&[7; 32]).unwrap();
-        let token = sign(&jwt, Audience::DEFAULT, "alice", 1, u64::MAX, None).unwrap();
-        assert_eq!(verify(&jwt, &token).unwrap().username, "alice");
+        let token = sign(&jwt, Audience::DEFAULT, Subject::NOBODY, u64::MAX, None).unwrap();
+        assert_eq!(verify(&jwt, &token).unwrap().username, "nobody");
         let header = format!(r#"{{"alg":"HS256","a":[{}0]}}"#, r#"{"":0},"#.repeat(6_000));
-        let forged = format!("{}.{}", BASE64.encode(header), token.split_once('.').unwrap().1);
+        let forged = format!(
+            "{}.{}",
+            BASE64_URL_SAFE_NO_PAD.encode(header),
+            token.split_once('.').unwrap().1
+        );
         let (claims, usage) = bounded::measure(|| verify(&jwt, &forged));
         assert!(claims.is_none());
         assert!(usage.peak_bytes < 1024, "{} bytes", usage.peak_bytes);

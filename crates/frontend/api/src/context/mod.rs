@@ -7,6 +7,7 @@
 //! INVARIANT: This module imports no handler. `dispatch` connects the two.
 
 mod members;
+mod permit;
 mod tenants;
 
 use std::borrow::Cow;
@@ -22,6 +23,8 @@ use node::Cost;
 use node::routing::{self, Refusal};
 use prost::Message;
 
+pub(crate) use self::permit::Permission;
+use self::permit::Permit;
 use crate::admission::Admitted;
 use crate::api::Api;
 use crate::attribution::CallRecord;
@@ -59,6 +62,10 @@ pub struct Context {
     pub options: CallOptions,
     /// The record for the audit log, if the call is administrative.
     audit: RefCell<Option<Box<AuditRecord>>>,
+    /// The permissions that a long call uses.
+    permit: RefCell<Option<Box<Permit>>>,
+    /// Whether the call has joined the queue of a lock or an election. A later step may then fail without an effect, but the call has had one.
+    pub(crate) is_enqueued: Cell<bool>,
     /// The requester of the call, and the time that the call has spent in each phase.
     pub(crate) record: CallRecord,
     /// The memory of the only request message.
@@ -151,6 +158,8 @@ impl Context {
             client: Rc::clone(client),
             options,
             audit: RefCell::default(),
+            permit: RefCell::default(),
+            is_enqueued: Cell::new(false),
             admitted: RefCell::default(),
             charge: RefCell::new(client.account.charge(0)),
             record: CallRecord::new(call, began, span),
@@ -469,6 +478,9 @@ impl Context {
 
     /// Verifies the credentials of the call. Streams call this for each request, because their token may expire.
     pub async fn caller(&self) -> Result<Caller, Failure> {
+        if let Some(caller) = self.running_caller()? {
+            return Ok(caller);
+        }
         let caller = self.client.identify(&self.keyspace, self.options.token.as_deref()).await?;
         if let Caller::User(identity) = &caller {
             self.audit_user(&identity.name);
@@ -509,11 +521,16 @@ impl Context {
         }
     }
 
-    /// Checks the permissions of the caller against the state of this node.
+    /// Checks the permissions of the caller against the state of this node. A long call that requires the role `root` ends when its caller
+    /// loses it.
     pub async fn require(&self, need: Need<'_>) -> Result<(), Failure> {
         let caller = self.caller().await?;
         let keyspace = &self.keyspace;
-        Ok(keyspace.permissions.borrow_mut().check(&keyspace.node.view(), &caller, need)?)
+        keyspace.permissions.borrow_mut().check(&keyspace.node.view(), &caller, need)?;
+        if matches!(need, Need::Root) && self.has_permit() {
+            Box::pin(self.hold(Permission::Root)).await?;
+        }
+        Ok(())
     }
 
     /// Marks the call as administrative if `arguments` returns any. This must precede the check of its credentials.
@@ -616,13 +633,12 @@ impl Context {
 
     /// Records the end of an administrative call in the audit log, and as an event.
     fn record_administration(&self, record: AuditRecord, failed: Option<&Failure>) {
+        let record = record.ended(failed);
         if failed.is_none() && self.is_event() {
             self.api.monitor.changes.add(&record);
         }
         if let Some(log) = &self.api.config.audit {
-            let code = code_name(failed.map(|failure| failure.code));
-            let error = failed.map(|failure| failure.message.to_string());
-            log.record(AuditRecord { code, error, ..record });
+            log.record(record);
         }
     }
 

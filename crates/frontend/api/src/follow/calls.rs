@@ -192,8 +192,7 @@ impl SourceCall<'_> {
             context.audit(|| Some(json!({ "passed_to_source": true })));
         }
         if context.call == Call::Authenticate {
-            let name = decode::<AuthenticateRequest>(request.clone())?.name;
-            context.audit(|| Some(json!({ "user": crate::audit::short(&name) })));
+            context.audit(|| Some(crate::audit::login(None)));
             Box::pin(super::credentials::check_login(context, &self.tenant().name, request))
                 .await?;
         }
@@ -206,6 +205,10 @@ impl SourceCall<'_> {
         let Some(response) = self.pass(kind, request, send).await? else {
             return Ok(None);
         };
+        if context.call == Call::Authenticate {
+            let name = decode::<AuthenticateRequest>(request.clone())?.name;
+            context.audit(|| Some(crate::audit::login(Some(&name))));
+        }
         // The source has checked the caller. Return the members of this cluster, because those of the source would lead the client back
         // there.
         if context.call == Call::MemberList {

@@ -381,11 +381,16 @@ impl<'a> Route<'a> {
         &mut self,
         request: Bytes,
     ) -> Result<(Bytes, Option<Duration>), Failure> {
+        // A node that has given up a lock or a campaign may have left its entry in the queue.
+        let mut may_be_enqueued = false;
         loop {
-            let (node, call) = self.send(&request).await?;
+            let judge = move |failure: Failure| {
+                if may_be_enqueued { failure.after_other_steps() } else { failure }
+            };
+            let (node, call) = self.send(&request).await.map_err(judge)?;
             let mut response = None;
             let refusal = loop {
-                match call.receive().await? {
+                match call.receive().await.map_err(judge)? {
                     Received::Accepted => {}
                     Received::Message(message) => response = Some(message),
                     Received::Refused(refusal) => break refusal,
@@ -395,6 +400,7 @@ impl<'a> Route<'a> {
                     }
                 }
             };
+            may_be_enqueued = matches!(self.outgoing.call, Call::Lock | Call::Campaign);
             let has_waited =
                 self.outgoing.call.may_wait() && self.began.elapsed() > self.own.election_timeout();
             if has_waited {

@@ -18,7 +18,7 @@ pub(crate) async fn authenticate(
     context: Rc<Context>,
     request: pb::AuthenticateRequest,
 ) -> Result<pb::AuthenticateResponse, Failure> {
-    context.audit(|| Some(serde_json::json!({ "user": crate::audit::short(&request.name) })));
+    context.audit(|| Some(crate::audit::login(None)));
     let keyspace = &context.keyspace;
     // Skip the linearizable read, because an administrator must be able to log in and see the status without a quorum. Calls that need a
     // quorum check the user again.
@@ -27,10 +27,13 @@ pub(crate) async fn authenticate(
     } else {
         linearizable_view(keyspace).await?
     };
+    if keyspace::password_hash(&view, &request.name)?.is_some() {
+        context.audit(|| Some(crate::audit::login(Some(&request.name))));
+    }
     let login = keyspace::login(&view, &request.name)?;
     let passwords = &keyspace.authenticator.passwords;
     let from = sender(&context);
-    if !(passwords.verify(from, request.password, login.hash).await? && login.is_known) {
+    if !(passwords.verify(from, request.password, login.hash.clone()).await? && login.is_known) {
         return Err(Error::AuthFailed.into());
     }
     context.audit_user(&request.name);
@@ -38,8 +41,10 @@ pub(crate) async fn authenticate(
     if let Some(node) = context.rate_limit() {
         node.rate().charge(Lane::Logins, Cost::CALL);
     }
-    // If the password has changed meanwhile, the auth revision in the token shows it.
-    let token = auth::issue(keyspace, request.name, login.revision).await?;
+    // If the password has changed meanwhile, the token shows it.
+    let subject =
+        auth::Subject { user: &request.name, hash: &login.hash, revision: login.revision };
+    let token = auth::issue(keyspace, subject).await?;
     Ok(pb::AuthenticateResponse { header: keyspace.header(keyspace.node.view().revision()), token })
 }
 

@@ -22,8 +22,13 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::protocol::ResponseStream;
 
+/// etcd sends the refusals of elections without a code.
+fn refusal(text: &'static str) -> Failure {
+    Failure { is_without_effect: true, ..Failure::new(Code::Unknown, text) }
+}
+
 fn missing_leader_key() -> Failure {
-    Failure::new(Code::Unknown, "\"leader\" field must be provided")
+    refusal("\"leader\" field must be provided")
 }
 
 pub(crate) async fn campaign(
@@ -46,7 +51,7 @@ pub(crate) async fn campaign(
             write_value(&working, &candidate, value).await?;
         }
         if !entry.is_first {
-            session::wait_for_turn(&working, &request.name, candidate.rev).await?;
+            session::wait_for_turn(&working, &request.name, &candidate.key, candidate.rev).await?;
         }
         // As in etcd, return the header from joining the queue, although a new value was written at a later revision.
         Ok(entry.header)
@@ -89,11 +94,7 @@ async fn write_value(
         },
     )
     .await?;
-    if response.succeeded {
-        Ok(response.header)
-    } else {
-        Err(Failure::new(Code::Unknown, "election: not leader"))
-    }
+    if response.succeeded { Ok(response.header) } else { Err(refusal("election: not leader")) }
 }
 
 pub(crate) async fn resign(
@@ -112,7 +113,7 @@ pub(crate) async fn leader(
     let found = session::range(&context, session::oldest(&request.name)).await?;
     match found.kvs.into_iter().next() {
         Some(kv) => Ok(wire::LeaderResponse { header: found.header, kv: Some(kv) }),
-        None => Err(Failure::new(Code::Unknown, "election: no leader")),
+        None => Err(refusal("election: no leader")),
     }
 }
 
@@ -124,9 +125,13 @@ pub(crate) async fn observe(
     request: LeaderRequest,
 ) -> Result<(), Failure> {
     let mut sent = None;
+    let mut permission = Some(session::permission_to_read(&request.name));
     loop {
         responses.writable().await;
         let found = session::range(&context, session::oldest(&request.name)).await?;
+        if let Some(permission) = permission.take() {
+            context.hold(permission).await?;
+        }
         let Some(kv) = found.kvs.into_iter().next() else {
             let (key, range_end) = session::span(&request.name);
             let filters = vec![FilterType::Nodelete.into()];
@@ -168,6 +173,7 @@ fn announce(
 ) -> Result<(), Failure> {
     let record = Record::decode(kv.clone())
         .map_err(|error| Failure::internal(format!("invalid record in the store: {error}")))?;
+    context.confirm_permit()?;
     let version = (record.create_revision, record.mod_revision);
     if sent.replace(version) != Some(version) {
         responses.put(context.encode(&wire::LeaderResponse { header, kv: Some(kv) })?, None);

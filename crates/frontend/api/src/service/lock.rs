@@ -26,7 +26,7 @@ pub(crate) async fn lock(
     let held = key.clone();
     let withdrawn = key.clone();
     let work = async move {
-        session::wait_for_turn(&working, &request.name, entry.revision).await?;
+        session::wait_for_turn(&working, &request.name, &held, entry.revision).await?;
         // The lease may have expired while the client was waiting.
         let get = pb::RangeRequest { key: held, ..Default::default() };
         let entry = session::range(&working, get).await?;

@@ -3,6 +3,7 @@
 //! The parts are read only as fast as the client receives them. So the server needs memory
 //! for a few parts only, even for a very long list. Between two parts, the call holds neither a thread nor a view.
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use keyspace::split::{ReadKind, ReadStep};
@@ -12,7 +13,7 @@ use proto::wire;
 
 use super::reading::Reading;
 use super::requests::wrong_response_type;
-use crate::context::Context;
+use crate::context::{Context, Permission};
 use crate::failure::Failure;
 use crate::keyspace::fill_header;
 use crate::protocol::ResponseStream;
@@ -25,12 +26,15 @@ pub(crate) async fn run(
     let keyspace = &context.keyspace;
     let caller = context.caller().await?;
     super::times::resolve_read(&context, &caller, &mut request).await?;
+    let has_begun = Cell::new(false);
     let authorize = |view: &mvcc::View| {
-        keyspace.permissions.borrow_mut().check(
-            view,
-            &caller,
-            Need::Read(&request.key, &request.range_end),
-        )
+        let need = Need::Read(&request.key, &request.range_end);
+        let mut permissions = keyspace.permissions.borrow_mut();
+        if has_begun.get() {
+            permissions.check_running(view, &caller, [need])
+        } else {
+            permissions.check(view, &caller, need)
+        }
     };
     let mut reading = Reading::new(&context, ReadKind::Stream(&request), &authorize);
     loop {
@@ -41,6 +45,9 @@ pub(crate) async fn run(
             return Err(wrong_response_type());
         };
         let is_last = part.header.is_some();
+        if !has_begun.replace(true) && !is_last {
+            context.hold(Permission::Read(request.key.clone(), request.range_end.clone())).await?;
+        }
         if let Some(header) = &mut part.header {
             fill_header(&keyspace.node, header);
         }

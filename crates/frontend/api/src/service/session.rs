@@ -26,7 +26,7 @@ use proto::wire;
 use tokio::sync::oneshot;
 
 use super::requests::{self, wrong_response_type};
-use crate::context::Context;
+use crate::context::{Context, Permission};
 use crate::failure::Failure;
 use crate::watch::{Stream, Watches};
 
@@ -96,6 +96,7 @@ pub(crate) async fn enqueue(
         failure: vec![op(Op::RequestRange(get)), op(Op::RequestRange(oldest(name)))],
     };
     let response = txn(context, request).await?;
+    context.is_enqueued.set(true);
     let header = response.header;
     let mut found = response.responses.into_iter().map(|item| match item.response {
         Some(wire::Response::ResponseRange(range)) => range.kvs.into_iter().next(),
@@ -118,12 +119,21 @@ pub(crate) async fn enqueue(
     Ok(QueueEntry { key, revision, has_other_value, header, is_first })
 }
 
-/// Waits until the queue `name` has no entry that is older than `revision`.
+/// The permission to read the queue `name`.
+pub(crate) fn permission_to_read(name: &[u8]) -> Permission {
+    let (prefix, end) = span(name);
+    Permission::Read(prefix, end)
+}
+
+/// Waits until the queue `name` has no entry that is older than `key`, which was created at `revision`.
 pub(crate) async fn wait_for_turn(
     context: &Context,
     name: &[u8],
+    key: &Bytes,
     revision: i64,
 ) -> Result<(), Failure> {
+    context.hold(permission_to_read(name)).await?;
+    context.hold(Permission::Write(key.clone())).await?;
     let before = pb::RangeRequest {
         sort_order: SortOrder::Descend.into(),
         max_create_revision: revision - 1,

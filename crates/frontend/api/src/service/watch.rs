@@ -2,23 +2,27 @@
 //! whether this hub serves a stream.
 //!
 //! Both directions run concurrently, so a client can cancel a watch even if it does not read for a while.
+//!
+//! If the caller loses the permission for a watch, the whole stream ends with `Unavailable`. etcd's clients then log in again and resume
+//! each watch, so the permitted ones miss no event, and the others fail with their reason. etcd's Go client would not show the reason of a
+//! single cancelled watch.
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use keyspace::watch::{Kind, Message};
-use keyspace::{Code, Error, Need};
+use keyspace::{Caller, Code, Error};
 use mvcc::Revision;
 use node::Lane;
 use node::routing::Refusal;
-use proto::etcdserverpb::WatchRequest;
 use proto::etcdserverpb::watch_request::RequestUnion;
+use proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 
 use super::watch_route::{Session, Stop};
 use crate::attribution::connections::CountedWatches;
 use crate::budget::Reservation;
-use crate::context::Context;
+use crate::context::{Context, Permission};
 use crate::failure::{Failure, code_name};
 use crate::message::PREFIX_BYTES;
 use crate::metrics::Metrics;
@@ -28,6 +32,18 @@ impl From<HubReset> for Failure {
     fn from(_: HubReset) -> Failure {
         Error::Storage("the state cannot be read for watches".to_owned()).into()
     }
+}
+
+/// The failure that ends a stream whose permit has been refused.
+fn revoked(refusal: Failure) -> Failure {
+    if matches!(refusal.code, Code::Unavailable | Code::Internal) {
+        return refusal;
+    }
+    let text = format!(
+        "quorate: the stream has lost its permission ({}): log in, and resume the watches",
+        refusal.message
+    );
+    Failure::new(Code::Unavailable, text)
 }
 
 /// How often a hub reports the progress of a forwarded stream to the forwarding node, in election timeouts. If the serving node fails, the
@@ -49,6 +65,7 @@ pub(super) async fn serve(session: &Session<'_>, stop: Stop<'_>) -> Failure {
     let watchers = Watchers { metrics: &keyspace.metrics, of_client, count: Cell::new(0) };
     watchers.metrics.watch_streams.inc();
     session.out();
+    context.release_watches();
     if let Err(failure) = Box::pin(adopt(session, &stream, &watchers)).await {
         return failure;
     }
@@ -69,6 +86,7 @@ pub(super) async fn serve(session: &Session<'_>, stop: Stop<'_>) -> Failure {
         biased;
         Err(failure) = send(session, &stream, &watchers) => return failure,
         Err(failure) = receive(session, &stream) => return failure,
+        refusal = context.revoked() => return revoked(refusal),
         failure = keyspace.interrupted(context.options.require_leader) => failure,
         () = stream.starved(), if context.options.require_leader => Error::NoLeader.into(),
         () = stranded => Failure::of_refusal(Refusal::NoLeader),
@@ -94,7 +112,7 @@ pub(super) async fn serve(session: &Session<'_>, stop: Stop<'_>) -> Failure {
     failure
 }
 
-/// Continues the watches that another hub has served. That hub has checked their permissions.
+/// Continues the watches that another hub has served. Their permissions may have ended while the stream was moving.
 async fn adopt(
     session: &Session<'_>,
     stream: &Stream,
@@ -105,7 +123,12 @@ async fn adopt(
     let next_id = bookmarks.next_id().max(attempt.next_watch_id);
     stream.adopt(next_id, None)?;
     let mut own = bookmarks.watches();
-    for number in 0..own.len() + usize::try_from(attempt.watches).unwrap_or(0) {
+    let count = own.len() + usize::try_from(attempt.watches).unwrap_or(0);
+    if count == 0 {
+        return Ok(());
+    }
+    let caller = session.context.continued_caller().await?;
+    for number in 0..count {
         let watch = match own.next() {
             Some(watch) => watch,
             None => match (session.inbox.first().await.request_union, session.inbox.pop()) {
@@ -113,6 +136,10 @@ async fn adopt(
                 _ => return Err(Failure::internal("a node has sent too few watches")),
             },
         };
+        session
+            .context
+            .hold_watch(&caller, watch.watch_id, permission_for(&watch))
+            .map_err(revoked)?;
         stream.adopt(next_id, Some(&watch))?;
         watchers.add(1);
         if number % ADOPTED_AT_ONCE == ADOPTED_AT_ONCE - 1 {
@@ -126,21 +153,27 @@ async fn receive(session: &Session<'_>, stream: &Stream) -> Result<(), Failure> 
     let context = &**session.context;
     loop {
         let request = session.inbox.first().await;
-        let refusal = Box::pin(admit(context, &request)).await?;
+        let admitted = Box::pin(admit(context, &request)).await?;
         // Wait until the hub has space for a request, because events may have filled the stream's buffer since the last one.
         stream.accepts().await?;
-        let refusal = refusal.or_else(|| above_limit(context, &request));
+        let refusal = admitted.as_ref().err().cloned().or_else(|| above_limit(context, &request));
+        if matches!(request.request_union, Some(RequestUnion::CreateRequest(_))) {
+            context.hold_request(admitted.ok().flatten()).map_err(revoked)?;
+        }
         session.inbox.pop();
         stream.request(refusal.map_or(Ok(request), Err))?;
     }
 }
 
-/// Waits for the rate limit, and checks the permissions. Returns the reason if the request must be refused.
-async fn admit(context: &Context, request: &WatchRequest) -> Result<Option<String>, Failure> {
+/// The caller and the permission that a request has needed, if any, or the reason to refuse it.
+type Admitted = Result<Option<(Caller, Permission)>, String>;
+
+/// Waits for the rate limit, and checks the permissions.
+async fn admit(context: &Context, request: &WatchRequest) -> Result<Admitted, Failure> {
     if !matches!(request.request_union, Some(RequestUnion::CancelRequest(_))) {
         context.wait_on_stream(Lane::Calls, prost::Message::encoded_len(request)).await;
     }
-    refusal(context, request).await
+    authorize(context, request).await
 }
 
 /// Returns the reason if the request creates a watch, and the keyspace has too many.
@@ -161,22 +194,36 @@ pub(super) fn too_many(context: &Context, tenant: &crate::budget::Tenant) -> Opt
     })
 }
 
-/// Returns the reason if the request creates a watch, and the caller may not read its keys. As in etcd, a watch continues
-/// when its permission is revoked.
-async fn refusal(context: &Context, request: &WatchRequest) -> Result<Option<String>, Failure> {
-    let create = match &request.request_union {
+fn permission_for(watch: &WatchCreateRequest) -> Permission {
+    let key = if watch.key.is_empty() { Bytes::from_static(&[0]) } else { watch.key.clone() };
+    Permission::Read(key, watch.range_end.clone())
+}
+
+/// If the request creates a watch, checks that the caller may read its keys.
+async fn authorize(context: &Context, request: &WatchRequest) -> Result<Admitted, Failure> {
+    let permission = match &request.request_union {
         // etcd reports an invalid revision first.
-        Some(RequestUnion::CreateRequest(create)) if create.start_revision >= 0 => create,
-        _ => return Ok(None),
+        Some(RequestUnion::CreateRequest(create)) if create.start_revision >= 0 => {
+            permission_for(create)
+        }
+        _ => return Ok(Ok(None)),
     };
-    let key = if create.key.is_empty() { &[0][..] } else { &create.key };
-    match context.require(Need::Read(key, &create.range_end)).await {
-        Ok(()) => Ok(None),
+    let keyspace = &context.keyspace;
+    let checked = context.caller().await.and_then(|caller| {
+        keyspace.permissions.borrow_mut().check(
+            &keyspace.node.view(),
+            &caller,
+            permission.need(),
+        )?;
+        Ok(caller)
+    });
+    match checked {
+        Ok(caller) => Ok(Ok(Some((caller, permission)))),
         // The client should open its stream to another node.
         Err(failure) if matches!(failure.code, Code::Unavailable | Code::Internal) => Err(failure),
         // The Go client compares this text, to decide whether it needs a new token.
         Err(Failure { code, message, .. }) => {
-            Ok(Some(format!("rpc error: code = {} desc = {message}", code_name(Some(code)))))
+            Ok(Err(format!("rpc error: code = {} desc = {message}", code_name(Some(code)))))
         }
     }
 }
@@ -222,19 +269,27 @@ fn put(
     message: Message,
     reservation: Option<Reservation>,
 ) -> Result<(), Failure> {
+    let context = session.context;
+    context.confirm_permit().map_err(revoked)?;
     match message.kind() {
-        Kind::Created => watchers.add(1),
-        Kind::Canceled | Kind::Compacted { .. } => watchers.add(-1),
-        Kind::TooLarge { .. } => {
-            watchers.add(-1);
-            watchers.metrics.oversized_watches.inc();
+        Kind::Created => {
+            watchers.add(1);
+            context.answer_request(Some(message.watch_id()));
         }
-        Kind::Refused { .. } | Kind::Events { .. } | Kind::Progress => {}
+        Kind::Refused { .. } => context.answer_request(None),
+        Kind::Canceled | Kind::Compacted { .. } | Kind::TooLarge { .. } => {
+            watchers.add(-1);
+            context.release_watch(message.watch_id());
+            if matches!(message.kind(), Kind::TooLarge { .. }) {
+                watchers.metrics.oversized_watches.inc();
+            }
+        }
+        Kind::Events { .. } | Kind::Progress => {}
     }
     let length = message.encoded_len();
     let responses = session.out();
     let prefix = u32::try_from(length).map_err(|_| Failure::internal("a message is too large"))?;
-    session.context.count_sent(PREFIX_BYTES + length);
+    context.count_sent(PREFIX_BYTES + length);
     let write = |out: &mut Vec<u8>| {
         out.put_u8(0);
         out.put_u32(prefix);

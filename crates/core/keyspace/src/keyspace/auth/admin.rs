@@ -268,7 +268,7 @@ impl Auth<'_, '_> {
         self.put_with_password(user, &request.hashed_password)
     }
 
-    /// `hash` is encoded in base64. The user's earlier simple tokens become invalid.
+    /// `hash` is encoded in base64. The user's earlier tokens become invalid.
     #[cfg_attr(feature = "broken", broken::variants)]
     fn put_with_password(&mut self, mut user: UserRow, hash: &str) -> Result<(), Error> {
         if user.has_password() {

@@ -30,6 +30,7 @@ mod permissions;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cluster_version::ClusterVersion;
 use mvcc::View;
 use prost::Message;
 use proto::authpb;
@@ -79,7 +80,8 @@ pub enum Proof {
     Certificate,
     /// A simple token. It is valid until the user's password changes, the user is deleted, or authentication is disabled.
     SimpleToken(u64),
-    /// A JSON Web Token. It gives access to keys until any user or role changes.
+    /// A JSON Web Token. It is valid until the user's password changes, or the user is deleted. It gives access to keys only until any
+    /// user or role changes.
     Jwt(u64),
 }
 
@@ -114,6 +116,21 @@ pub fn login(view: &View, name: &str) -> Result<Login, Error> {
             Ok(Login { hash, is_known: false, revision })
         }
     }
+}
+
+/// Returns the hash of a user's password, or `None` if there is no such user. The hash is empty if the user has no password.
+///
+/// # Errors
+/// If the state cannot be read.
+pub fn password_hash(view: &View, name: &str) -> Result<Option<Bytes>, Error> {
+    let user = user(&Draft::new(view, None), name)?;
+    Ok(user.map(|user| if user.has_password() { user.password } else { Bytes::new() }))
+}
+
+/// Whether all nodes of a cluster with this active version bind their simple tokens to the password of the login.
+#[must_use]
+pub fn binds_tokens_to_passwords(active: ClusterVersion) -> bool {
+    active >= ClusterVersion::SECOND
 }
 
 /// Reads the users as a snapshot of etcd contains them, one at a time, in the order of their names.

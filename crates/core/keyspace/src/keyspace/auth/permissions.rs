@@ -7,10 +7,13 @@
 //! | a put with a lease; renewing or revoking a lease | write permission for all keys of the lease |
 //! | listing the keys of a lease; listing all leases | read permission for all keys of these leases |
 //! | a transaction | all this for both branches, including inner transactions |
-//! | granting a lease; listing members, guards or alarms | any user; to change a lease, a certificate must name one that exists |
+//! | granting a lease; listing members, guards or alarms | to be a user |
 //! | reading a user or a role | to be this user, or to have this role |
 //! | `AuthStatus` | nothing |
 //! | all others | the role `root` |
+//!
+//! INVARIANT: Only `Rights::user` leads to a permission. It refuses credentials that name no user, and tokens from before the user's
+//! password.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,12 +45,14 @@ const ENTRY_BYTES: usize = 128;
 /// What a call needs that is not a request to the state machine.
 #[derive(Clone, Copy, Debug)]
 pub enum Need<'a> {
-    /// Valid credentials of any user.
+    /// Valid credentials of any user that exists.
     User,
     /// The role `root`.
     Root,
     /// Read permission for a `key` and a `range_end`, as in a range request.
     Read(&'a [u8], &'a [u8]),
+    /// Write permission for one key.
+    Write(&'a [u8]),
 }
 
 /// Checks permissions, and caches the users and roles that it has read for this. Each thread has its own cache.
@@ -57,6 +62,8 @@ pub enum Need<'a> {
 pub struct Permissions {
     /// The last view that the cache was compared with.
     compared: Option<AppliedMark>,
+    /// How often `row` has changed.
+    changes: u64,
     /// The row that the other fields belong to.
     row: Option<AuthRow>,
     users: BTreeMap<String, User>,
@@ -101,6 +108,15 @@ impl Permissions {
         Ok(self.handle_view(view)?.revision)
     }
 
+    /// A number that increases when this cache gets a view with other users, roles or settings of authentication.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn changes(&mut self, view: &View) -> Result<u64, Error> {
+        self.handle_view(view)?;
+        Ok(self.changes)
+    }
+
     /// The key that signs simple tokens in `view`. There is none before [`Request::SetTokenKey`].
     ///
     /// # Errors
@@ -118,10 +134,30 @@ impl Permissions {
         self.handle_view(view)?;
         let state = Draft::new(view, None);
         let Some(rights) = self.rights(&state, caller)? else { return Ok(()) };
-        let allowed = match need {
-            Need::User => rights.identity().map(drop),
-            Need::Root => rights.root(),
-            Need::Read(key, range_end) => rights.keys(Access::Read, key, range_end),
+        let allowed = rights.need(need);
+        self.shrink();
+        allowed
+    }
+
+    /// Checks that the caller of a running call is still a user, and still has all `needs`. Unlike a new call, this one does not fail
+    /// because its JSON Web Token is older than a change of other users.
+    ///
+    /// # Errors
+    /// Those of [`Permissions::check`].
+    pub fn check_running<'a>(
+        &mut self,
+        view: &View,
+        caller: &Caller,
+        needs: impl IntoIterator<Item = Need<'a>>,
+    ) -> Result<(), Error> {
+        self.handle_view(view)?;
+        let state = Draft::new(view, None);
+        let Some(rights) = self.rights(&state, caller)? else { return Ok(()) };
+        let rights = Rights { is_running: true, ..rights };
+        let allowed = match rights.user() {
+            Ok(user) if user.is_root => Ok(()),
+            Ok(_) => needs.into_iter().try_for_each(|need| rights.need(need)),
+            Err(refusal) => Err(refusal),
         };
         self.shrink();
         allowed
@@ -134,7 +170,7 @@ impl Permissions {
     pub fn knows(&mut self, view: &View, caller: &Caller) -> Result<bool, Error> {
         self.handle_view(view)?;
         let state = Draft::new(view, None);
-        let is_known = self.rights(&state, caller)?.is_none_or(|rights| rights.user.is_some());
+        let is_known = self.rights(&state, caller)?.is_none_or(|rights| rights.user().is_ok());
         self.shrink();
         Ok(is_known)
     }
@@ -173,7 +209,7 @@ impl Permissions {
         if self.compared != Some(view.applied()) {
             let row = Some(auth_row(&Draft::new(view, None))?);
             if self.row != row {
-                *self = Self { row, ..Self::default() };
+                *self = Self { row, changes: self.changes + 1, ..Self::default() };
             }
             self.compared = Some(view.applied());
         }
@@ -223,7 +259,7 @@ impl Permissions {
         {
             return Err(Error::InvalidAuthToken);
         }
-        Ok(Some(Rights { state, revision, identity, user, is_copy }))
+        Ok(Some(Rights { state, revision, identity, named: user, is_copy, is_running: false }))
     }
 
     fn user(&mut self, state: &Draft<'_>, name: &str) -> Result<Option<&User>, Error> {
@@ -263,26 +299,33 @@ struct Rights<'a> {
     /// The auth revision of the state.
     revision: u64,
     identity: Option<&'a Identity>,
-    user: Option<&'a User>,
+    /// The user with the name of `identity`. The credentials may be too old for it.
+    named: Option<&'a User>,
     /// The state knows only administrators.
     is_copy: bool,
+    /// The call has passed its first check.
+    is_running: bool,
 }
 
 impl Rights<'_> {
+    fn need(&self, need: Need<'_>) -> Result<(), Error> {
+        match need {
+            Need::User => self.user().map(drop),
+            Need::Root => self.root(),
+            Need::Read(key, range_end) => self.keys(Access::Read, key, range_end),
+            Need::Write(key) => self.keys(Access::Write, key, &[]),
+        }
+    }
+
     fn request(&self, request: &Request) -> Result<(), Error> {
         match request {
             Request::Range(range) => self.range(range).and_then(|()| self.has_seen_all_changes()),
             Request::Put(put) => self.put(put),
             Request::DeleteRange(delete) => self.delete(delete),
             Request::Txn(request) => {
-                self.identity()?;
+                self.user()?;
                 self.txn(request)?;
                 if txn::is_read_only(request) { self.has_seen_all_changes() } else { Ok(()) }
-            }
-            Request::LeaseGrant(_) | Request::LeaseRevoke(_) | Request::LeaseKeepAlive(_)
-                if self.is_unauthenticated() =>
-            {
-                Err(Error::PermissionDenied)
             }
             Request::LeaseRevoke(revoke) => self.lease(Access::Write, LeaseId(revoke.id)),
             Request::LeaseKeepAlive(renewal) => self.lease(Access::Write, LeaseId(renewal.id)),
@@ -291,12 +334,12 @@ impl Rights<'_> {
             Request::LeaseGrant(_)
             | Request::LeaseTimeToLive(_)
             | Request::GuardList(_)
-            | Request::MemberList(_) => self.identity().map(drop),
+            | Request::MemberList(_) => self.user().map(drop),
             Request::Alarm(alarm) if alarm.action == AlarmAction::Get as i32 => {
-                self.identity().map(drop)
+                self.user().map(drop)
             }
-            Request::UserGet(get) if self.identity()?.name == get.name => Ok(()),
-            Request::RoleGet(get) if self.user.is_some_and(|u| u.roles.contains(&get.role)) => {
+            Request::UserGet(get) if self.identity()?.name == get.name => self.user().map(drop),
+            Request::RoleGet(get) if self.user().is_ok_and(|u| u.roles.contains(&get.role)) => {
                 Ok(())
             }
             // etcd reports invalid URLs first.
@@ -310,20 +353,32 @@ impl Rights<'_> {
         self.identity.ok_or(Error::UserEmpty)
     }
 
-    /// Whether the caller has a certificate that names no user. etcd lets it change leases, but here it may belong to
-    /// another tenant.
-    fn is_unauthenticated(&self) -> bool {
-        self.user.is_none()
-            && self.identity.is_some_and(|one| matches!(one.proof, Proof::Certificate))
+    /// The user that the caller is. etcd accepts any trusted certificate for some calls, but here it may belong to another tenant.
+    ///
+    /// A JWT that has ended gets the error on which clients log in again.
+    fn user(&self) -> Result<&User, Error> {
+        match (self.identity()?.proof, self.named) {
+            (Proof::Jwt(issued), Some(user)) if issued < user.tokens_from => {
+                Err(Error::AuthOldRevision)
+            }
+            (_, Some(user)) => Ok(user),
+            (Proof::Jwt(issued), None) if issued < self.revision && !self.is_copy => {
+                Err(Error::AuthOldRevision)
+            }
+            (_, None) => Err(Error::PermissionDenied),
+        }
     }
 
-    /// Like etcd, this accepts a JWT of an old auth revision.
+    /// Like etcd, this accepts a JWT from before a change of other users.
     fn root(&self) -> Result<(), Error> {
-        match self.user {
-            _ if self.identity()?.name.is_empty() => Err(Error::UserEmpty),
-            None if !self.is_copy => Err(Error::UserNotFound),
-            Some(user) if user.is_root => Ok(()),
-            _ => Err(Error::PermissionDenied),
+        if self.identity()?.name.is_empty() {
+            Err(Error::UserEmpty)
+        } else if self.named.is_none() && !self.is_copy {
+            Err(Error::UserNotFound)
+        } else if self.user()?.is_root {
+            Ok(())
+        } else {
+            Err(Error::PermissionDenied)
         }
     }
 
@@ -338,12 +393,16 @@ impl Rights<'_> {
     fn keys(&self, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         match self.identity()?.proof {
             Proof::Jwt(0) => return Err(Error::UserEmpty),
-            Proof::Jwt(issued) if issued < self.revision => return Err(Error::AuthOldRevision),
+            Proof::Jwt(issued) if issued < self.revision && !self.is_running => {
+                return Err(Error::AuthOldRevision);
+            }
             _ => {}
         }
-        match self.user {
-            Some(user) if user.is_root || user.grants.cover(access, key, range_end) => Ok(()),
-            _ => Err(Error::PermissionDenied),
+        let user = self.user()?;
+        if user.is_root || user.grants.cover(access, key, range_end) {
+            Ok(())
+        } else {
+            Err(Error::PermissionDenied)
         }
     }
 
@@ -391,14 +450,14 @@ impl Rights<'_> {
     /// Checks all keys of a lease. It reads only one key in each span of the user's permissions, because Kubernetes
     /// attaches up to a thousand keys to a lease.
     fn lease(&self, access: Access, id: LeaseId) -> Result<(), Error> {
-        self.identity()?;
-        if self.root().is_ok() {
+        let user = self.user()?;
+        if user.is_root {
             return Ok(());
         }
         let mut from = &[][..];
         while let Some(key) = lease::first_key(self.state, id, from)? {
             self.keys(access, &key, &[])?;
-            let span = self.user.and_then(|user| user.grants.span_with(access, &key));
+            let span = user.grants.span_with(access, &key);
             match &span.expect("the user has access to the key").end {
                 Some(end) => from = end,
                 None => break,
@@ -408,8 +467,7 @@ impl Rights<'_> {
     }
 
     fn all_leases(&self) -> Result<(), Error> {
-        self.identity()?;
-        if self.root().is_ok() {
+        if self.user()?.is_root {
             return Ok(());
         }
         lease::all(self.state)?.into_iter().try_for_each(|(id, _)| self.lease(Access::Read, id))
