@@ -8,6 +8,7 @@
 //! - A request within a few bytes of the size limit. etcd counts the name of the user as a part of it.
 //! - A span that ends before its first key. Whether etcd allows it depends on the shape of its tree of permissions.
 //! - A role with more than 12 permissions, some of which begin with the same key. Their order is undefined in etcd.
+//! - A JSON Web Token from before its user's password or deletion. etcd accepts it for calls without keys.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -83,6 +84,8 @@ pub struct Request {
     description: String,
     /// The user and the password that a successful request sets.
     sets: Option<(&'static str, &'static str)>,
+    /// The user that a successful request deletes.
+    deletes: Option<&'static str>,
 }
 
 impl Debug for Request {
@@ -94,7 +97,13 @@ impl Debug for Request {
 impl Request {
     fn new(path: &'static str, message: &(impl Message + Debug)) -> Self {
         let description = format!("{message:?}");
-        Self { path, message: message.encode_to_vec().into(), description, sets: None }
+        Self {
+            path,
+            message: message.encode_to_vec().into(),
+            description,
+            sets: None,
+            deletes: None,
+        }
     }
 
     /// The name of the method.
@@ -255,7 +264,10 @@ fn auth_request(rng: &mut Rng) -> Request {
         19..28 => add_user(user, password, user != "root" && rng.one_in(6)),
         28..32 => Request::new(auth::USER_GET, &pb::AuthUserGetRequest { name }),
         32..34 => Request::new(auth::USER_LIST, &()),
-        34 => Request::new(auth::USER_DELETE, &pb::AuthUserDeleteRequest { name }),
+        34 => Request {
+            deletes: Some(user),
+            ..Request::new(auth::USER_DELETE, &pb::AuthUserDeleteRequest { name })
+        },
         35..38 => change_password(user, password),
         38 | 39 => grant_role("root", "root"),
         40..52 => grant_role(user, role),
@@ -302,6 +314,11 @@ struct Login {
     earlier: Option<String>,
 }
 
+/// A simple token has two parts in etcd, and four in Quorate.
+fn is_jwt(token: &str) -> bool {
+    token.split('.').count() == 3
+}
+
 impl Logins {
     /// Returns the token of a caller. `client` must have none.
     pub(super) async fn token(&mut self, client: &Client, caller: Caller) -> Option<String> {
@@ -337,6 +354,12 @@ impl Logins {
         self.0.values_mut().for_each(|login| login.is_current = false);
         if let Some((name, password)) = request.sets {
             self.0.entry(name).or_default().password = password;
+        }
+        if let Some(name) = request.deletes.or(request.sets.map(|(name, _)| name))
+            && let Some(login) = self.0.get_mut(name)
+        {
+            login.token.take_if(|token| is_jwt(token));
+            login.earlier.take_if(|token| is_jwt(token));
         }
         // Each response begins with the header. This type of response has nothing else.
         let first = pb::AuthEnableResponse::decode(response.clone()).unwrap_or_default();

@@ -163,8 +163,9 @@ fn the_reference_of_metrics_is_current() -> Result<()> {
     let quoted = code.split('"').filter(|text| text.chars().all(is_in_name));
     let mut names: BTreeSet<_> =
         quoted.filter(|name| name.starts_with("quorate_") || name.starts_with("etcd_")).collect();
-    // This is a claim of tokens.
+    // These are claims of tokens.
     names.remove("quorate_index");
+    names.remove("quorate_login");
     // The code composes these names, and their first series comes late.
     names.extend([
         "quorate_discovery_instances",

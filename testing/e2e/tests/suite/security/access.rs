@@ -3,12 +3,16 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use e2e::certificates::Files;
 use e2e::consul::Site;
+use e2e::ports;
 use e2e::rpc::{Client, block_on};
 use e2e::shell::{TIMEOUT, output, run};
+use net::tls::Connector;
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage};
 use serde_json::{Value, json};
@@ -29,6 +33,9 @@ const REFUSALS: [&str; 6] = [
     "acl not found",
 ];
 
+/// Further refusals for a caller that is no user. For root, the first is also an answer about another user.
+const REFUSALS_OF_STRANGERS: [&str; 2] = ["user name not found", "revision of auth store is old"];
+
 /// A permitted stream may stay silent. This limit never applies to a call that must be refused.
 const SILENCE: Duration = Duration::from_secs(1);
 
@@ -42,6 +49,8 @@ struct Caller {
     /// The keyspace of its calls, and its rank there.
     keyspace: &'static str,
     rank: usize,
+    /// Commands of root that follow the login and the first use of its token.
+    afterwards: Option<&'static str>,
 }
 
 fn callers() -> Vec<Caller> {
@@ -49,10 +58,11 @@ fn callers() -> Vec<Caller> {
         login: Some((format!("{name}:{SECRET}-of-{home}"), home)),
         keyspace,
         rank,
+        afterwards: None,
     };
     vec![
-        Caller { login: None, keyspace: "own", rank: 0 },
-        Caller { login: None, keyspace: "default", rank: 0 },
+        Caller { login: None, keyspace: "own", rank: 0, afterwards: None },
+        Caller { login: None, keyspace: "default", rank: 0, afterwards: None },
         user("root", "default", "own", 0),
         user("root", "own", "default", 0),
         user("guest", "own", "own", 1),
@@ -169,6 +179,17 @@ impl Testbed {
         name: &str,
         patience: Duration,
     ) -> Result<String> {
+        let connect =
+            || Ok(Client::new(&self.endpoint(node))?.with_keyspace(keyspace).with_token(token));
+        self.grpc_with(connect, name, patience)
+    }
+
+    fn grpc_with(
+        &self,
+        connect: impl Fn() -> Result<Client>,
+        name: &str,
+        patience: Duration,
+    ) -> Result<String> {
         let (service, method) = name.split_once('.').context("no service")?;
         let service = self
             .types
@@ -185,8 +206,7 @@ impl Testbed {
         let message = DynamicMessage::deserialize_with_options(input, request(name), &options)
             .context(path)?;
         block_on(async {
-            let client =
-                Client::new(&self.endpoint(node))?.with_keyspace(keyspace).with_token(token);
+            let client = connect()?;
             let call = async {
                 let first = client
                     .raw_server_stream(path, message.encode_to_vec().into())
@@ -263,6 +283,15 @@ impl Testbed {
             caller.login.as_ref().map(|(login, home)| self.token(login, home)).transpose()
         };
         let mut own_token = prepare()?;
+        if let Some(lines) = caller.afterwards {
+            // Both the keyspace and the catalog then remember the token.
+            for name in ["Cluster.MemberList", "Keyspaces.KeyspaceList"] {
+                self.grpc(0, keyspace, own_token.as_deref(), name, TIMEOUT)?;
+            }
+            for line in lines.split("; ") {
+                self.as_root(keyspace, line)?;
+            }
+        }
         let mut answers = Vec::new();
         for (rank, frontend, name) in methods() {
             let is_permitted = rank <= caller.rank;
@@ -319,6 +348,82 @@ fn each_caller_gets_exactly_its_rows_of_the_table() -> Result<()> {
     }
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     testbed.site.cluster.check_alive()
+}
+
+fn is_refusal_of_stranger(answer: &str) -> bool {
+    let beginning = format!("{answer:.300}").to_lowercase();
+    REFUSALS.iter().chain(&REFUSALS_OF_STRANGERS).any(|refusal| beginning.contains(refusal))
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_former_user_gets_only_the_rows_for_anyone() -> Result<()> {
+    let files = Files::new()?;
+    let jwt = files.flags("--auth-token=jwt,sign-method=HS256,priv-key=@ca.key,ttl=1h");
+    let testbed = Testbed::start(&["--console", &jwt[0]])?;
+    let mut wrong = Vec::new();
+    for (keyspace, line) in [
+        ("own", "user delete former"),
+        ("default", "user delete former; user add former:other; user grant-role former root"),
+    ] {
+        let login = format!("former:{SECRET}");
+        testbed.as_root(keyspace, &format!("user add {login}"))?;
+        testbed.as_root(keyspace, "user grant-role former root")?;
+        let caller =
+            Caller { login: Some((login, keyspace)), keyspace, rank: 0, afterwards: Some(line) };
+        for (is_permitted, what, answer) in testbed.try_all(&caller)? {
+            if is_permitted == is_refusal_of_stranger(&answer) {
+                wrong.push(format!("{what}, after {line}: {answer:.300}"));
+            }
+        }
+    }
+    ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+    Ok(())
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_certificate_that_names_no_user_gets_only_the_rows_for_anyone() -> Result<()> {
+    let files = Files::new()?;
+    files.issue_for_keyspace("stranger", "own")?;
+    let mut testbed = Testbed::start(&[])?;
+    let mut urls = Vec::new();
+    for server in &mut testbed.site.cluster.servers {
+        let url = format!("https://127.0.0.1:{}", ports::free()?);
+        server.terminate()?;
+        let flags = format!(
+            "--listen-client-urls={},{url} --cert-file=@server.crt --key-file=@server.key --trusted-ca-file=@ca.crt --client-cert-auth",
+            server.settings.client_url()
+        );
+        server.settings.program.extra.extend(files.flags(&flags));
+        server.restart()?;
+        urls.push(url);
+    }
+    testbed.site.cluster.wait_ready()?;
+    testbed.reset("own")?;
+    testbed.reset("default")?;
+    let mut wrong = Vec::new();
+    for (certificate, keyspace) in [("stranger", "own"), ("alice", "default"), ("alice", "system")]
+    {
+        let tls = Arc::new(Connector::new(&files.client(Some(certificate)))?);
+        // JSON refuses each certificate with a name, and Consul's API makes the calls of gRPC.
+        for (rank, _, name) in methods().into_iter().filter(|(_, frontend, _)| *frontend == "gRPC")
+        {
+            for url in &urls {
+                let connect =
+                    || Ok(Client::with_tls(url, Arc::clone(&tls))?.with_keyspace(keyspace));
+                let answer =
+                    testbed.grpc_with(connect, name, if rank == 0 { SILENCE } else { TIMEOUT })?;
+                let is_refused =
+                    is_refusal_of_stranger(&answer) || answer.contains("can only read and watch");
+                if (rank == 0) == is_refused {
+                    wrong.push(format!("{name} at {url} in {keyspace}: {answer:.300}"));
+                }
+            }
+        }
+    }
+    ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+    Ok(())
 }
 
 #[test]

@@ -2,6 +2,9 @@
 
 mod access;
 mod browsers;
+mod revocation;
 mod rotation;
+mod secrets;
 mod tls;
+mod tokens;
 mod users;
