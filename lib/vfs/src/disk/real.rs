@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt, MetadataExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use super::{Disk, DiskFile};
@@ -23,7 +23,8 @@ impl Disk for RealDisk {
     type Lock = RealLock;
 
     fn create(&self, path: &Path) -> io::Result<File> {
-        OpenOptions::new().read(true).write(true).create_new(true).open(path)
+        // The directory may be one that an operator has created for all users, such as a mount point.
+        OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)
     }
 
     fn open(&self, path: &Path) -> io::Result<File> {
@@ -168,4 +169,16 @@ fn fill(file: &File, bytes: u64) -> io::Result<()> {
         at += step as u64;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_its_owner_can_read_a_new_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = RealDisk.create(&dir.path().join("log")).unwrap();
+        assert_eq!(file.metadata().unwrap().mode() & 0o077, 0);
+    }
 }
