@@ -102,7 +102,7 @@ fn users_change_without_space_and_no_refusal_has_an_unknown_outcome() -> Result<
         &endpoint,
         "keyspace create shop --quota 300kB; user add root:pw --keyspace shop; auth enable --keyspace shop",
     )?;
-    let as_root = |line: &str| run(&endpoint, &format!("{line} --keyspace shop --user root:pw"));
+    let as_root = |line: &str| run(&endpoint, &format!("--keyspace shop --user root:pw {line}"));
     while as_root(&format!("put k {}", "x".repeat(100_000))).is_ok() {}
     run(&endpoint, "keyspace update shop --quota 100kB")?;
     refused(as_root("put k v"), "database space exceeded")?;
