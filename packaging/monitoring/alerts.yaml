@@ -262,7 +262,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A certificate of {{ $labels.instance }} expires soon. See `quorate status`."
+          summary: "A certificate of {{ $labels.instance }} expires soon, or a changed file for TLS is invalid. See `quorate status`."
           runbook: runbooks.md#a-certificate-expires
       - alert: QuoratePortUnavailable
         expr: quorate_problems{job="quorate",kind="port"} > 0
@@ -292,6 +292,13 @@ groups:
         annotations:
           summary: "Placement is still paused, so lost replicas are not replaced. See `quorate status`."
           runbook: runbooks.md#a-move-is-stuck
+      - alert: QuorateDifferentOptions
+        expr: max by (kind) (quorate_problems{job="quorate",kind="different_options"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The nodes differ in an option, so results depend on which one leads. See `quorate status`."
+          runbook: runbooks.md#the-nodes-have-different-options
       - alert: QuorateUpgradeUnfinished
         expr: max by (kind) (quorate_problems{job="quorate",kind="upgrade"}) > 0
         for: 3d

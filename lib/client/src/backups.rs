@@ -103,7 +103,8 @@ impl Client {
     ) -> crate::Result<BackupEvents> {
         // A stream is not retried after it has begun. This read waits for a node that has a leader, and renews an expired token.
         self.backup_targets(None).await?;
-        Ok(BackupEvents { responses: self.server_stream(path, request).await?, safety })
+        let responses = self.server_stream_as(safety, path, request).await?;
+        Ok(BackupEvents { responses, safety })
     }
 }
 

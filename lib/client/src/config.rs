@@ -140,6 +140,7 @@ impl Config {
     pub fn new<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, ConfigError> {
         let endpoints = endpoints
             .into_iter()
+            .filter(|given| !given.as_ref().trim().is_empty())
             .map(|given| Endpoint::parse(given.as_ref()))
             .collect::<Result<Vec<_>, _>>()?;
         if endpoints.is_empty() {

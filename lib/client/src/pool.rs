@@ -309,6 +309,8 @@ impl Client {
         let is_of_tenant = path.starts_with("/quorate.v1.Clients/")
             && self.keyspace.as_ref().is_some_and(|name| name != "default");
         let is_in_keyspace = is_of_tenant
+            || path == proto::method::monitor::ACTIVITY
+            || path == proto::method::monitor::PREFIX_LIST
             || path.starts_with("/quorate.v1.Times/")
             || path.starts_with("/quorate.v1.Guards/");
         if config.user.is_some() && path.starts_with("/quorate.") && !is_in_keyspace {

@@ -354,6 +354,16 @@ async fn http_statuses_and_resets_have_the_codes_of_grpc_and_never_repeat_a_writ
 }
 
 #[tokio::test]
+async fn a_write_with_a_streamed_response_is_not_retried_either() {
+    let no_targets = Action::Respond(Bytes::new());
+    let first = FakeServer::start([no_targets.clone(), Action::Http(502)]).await;
+    let second = FakeServer::start([no_targets]).await;
+    let error = client_of(&[&first, &second]).backup_delete("team").await.unwrap_err();
+    assert_eq!(error.effect(), Effect::Unknown);
+    assert_eq!((first.calls_of("BackupDelete"), second.calls_of("BackupDelete")), (1, 0));
+}
+
+#[tokio::test]
 async fn a_write_is_retried_if_its_stream_was_refused() {
     let only = FakeServer::start([Action::Reset(h2::Reason::REFUSED_STREAM), put_response()]).await;
     client_of(&[&only]).put(Put::new("k", "v")).await.unwrap();

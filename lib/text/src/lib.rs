@@ -6,11 +6,13 @@
 //! | read the lines that a person types or pipes into a command | [`lines::Lines`] |
 //! | put a user's name, path or key into a command that is printed | [`shell::word`] |
 //! | put a user's bytes into a sentence or a table | [`printable`] |
+//! | log or store a text that may quote a secret | [`secrets::hide`] |
 //!
 //! Keys and values that a command outputs as data are bytes, and use none of these.
 
 pub mod file;
 pub mod lines;
+pub mod secrets;
 pub mod shell;
 
 /// Shows bytes on one line of a terminal. Text stays as it is. Control characters, characters that reorder a line, and bytes that are

@@ -81,7 +81,8 @@ impl Exit {
 
 impl Display for Exit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&crate::print::output::harmless(&format!("{:#}", self.error)))
+        let message = format!("{:#}", self.error);
+        f.write_str(&crate::print::output::harmless(&text::secrets::hide(&message)))
     }
 }
 

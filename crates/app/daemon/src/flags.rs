@@ -249,7 +249,7 @@ flags! {
             /// Time between two progress notifications of an idle watch; 0 for the default [default: 10m]
             watch_progress_notify_interval: "watch-progress-notify-interval" "ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL" "TIME";
             /// Minimum time between two keepalive pings of a client; the connection of a client that sends them more
-            /// often is closed. 0 for the default [default: 5s]
+            /// often is closed [default: no limit]
             grpc_keepalive_min_time: "grpc-keepalive-min-time" "ETCD_GRPC_KEEPALIVE_MIN_TIME" "TIME";
             /// Time without data from a client until the member sends a keepalive ping [default: 2h]
             grpc_keepalive_interval: "grpc-keepalive-interval" "ETCD_GRPC_KEEPALIVE_INTERVAL" "TIME";
@@ -417,7 +417,7 @@ flags! {
             /// Serve /health, /livez, /readyz, /metrics and /version at the client URLs. With false, only --listen-metrics-urls
             /// serve them [default: true]
             metrics_on_client_urls: "metrics-on-client-urls" "QUORATE_METRICS_ON_CLIENT_URLS";
-            /// Serve /version without credentials even while authentication is enabled, as etcd does. Patroni needs this
+            /// Serve /version without credentials even while authentication is enabled, as etcd does [default: true]
             public_version: "public-version" "QUORATE_PUBLIC_VERSION";
             /// Serve the web console under /console/ of the client URLs [default: true if they are all on loopback]
             console: "console" "QUORATE_CONSOLE";

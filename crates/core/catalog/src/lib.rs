@@ -18,6 +18,7 @@
 //! | `counts` | the [`Counts`] |
 //! | `discovery/` name | the name of a keyspace that is published in DNS, or may run health checks |
 //! | `events/` id | one of the recent [`Event`]s |
+//! | `former-targets/` id | a target of backups that the cluster has left |
 //! | `jobs/running/` id, `jobs/ended/` id | a [`Job`] |
 //! | `keyspaces/` id | a [`Keyspace`] |
 //! | `names/` name | the id of a keyspace |

@@ -291,8 +291,7 @@ impl Keyspace {
         let Some(record) = handle.catalog().view().keyspace(handle.keyspace_id())? else {
             return Ok(status);
         };
-        status.quota_bytes =
-            Some(record.effective_quota(handle.limits())).filter(|&bytes| bytes > 0);
+        status.quota_bytes = Some(handle.quota_of(&record)).filter(|&bytes| bytes > 0);
         if !record.rules.replicated_on_all_members {
             let bytes = handle.describe(vec![handle.range()]).await?.remove(0).size_bytes;
             status.db_size_bytes = bytes;

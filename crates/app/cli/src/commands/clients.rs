@@ -208,8 +208,8 @@ pub(super) async fn show_lease(cluster: &Cluster, lease: i64) -> Result<()> {
 ///
 /// # Errors
 /// If a request fails.
-pub(super) async fn show_queue(cluster: &Cluster, name: &str, first: &str) -> Result<()> {
-    let oldest = Get::prefix(format!("{name}/")).oldest_first();
+pub(super) async fn show_queue(cluster: &Cluster, name: &[u8], first: &str) -> Result<()> {
+    let oldest = Get::prefix([name, b"/"].concat()).oldest_first();
     // A list of only keys has no leases.
     let entries = cluster.client.get(oldest.limit(CONTENDERS_MAX)).await?.kvs;
     let mut holders = Vec::new();

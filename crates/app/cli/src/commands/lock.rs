@@ -71,7 +71,7 @@ impl LockArgs {
     /// If the lock cannot be acquired, or is lost, or if COMMAND fails.
     pub(crate) async fn run(self, cluster: Cluster, global: &Global) -> Result<()> {
         if self.who {
-            return super::clients::show_queue(&cluster, as_text(&self.name)?, "holds").await;
+            return super::clients::show_queue(&cluster, &self.name, "holds").await;
         }
         let title = format!("the lock {}", printable(&*self.name));
         let holder =
@@ -118,7 +118,7 @@ impl ElectArgs {
     /// If a request fails, if the leadership is lost, or if COMMAND fails.
     pub(crate) async fn run(self, cluster: Cluster, global: &Global) -> Result<()> {
         if self.who {
-            return super::clients::show_queue(&cluster, as_text(&self.name)?, "leads").await;
+            return super::clients::show_queue(&cluster, &self.name, "leads").await;
         }
         let Some(proposal) = self.proposal else {
             return listen(&self.name, &cluster).await;
@@ -128,10 +128,6 @@ impl ElectArgs {
             Holder { cluster, global, title, work: self.work, signals: StopSignals::listen() };
         holder.run(&self.name, proposal, self.ttl).await
     }
-}
-
-fn as_text(name: &[u8]) -> Result<&str> {
-    str::from_utf8(name).map_err(|_| Exit::bad_args("--who needs a name in UTF-8"))
 }
 
 async fn listen(name: &[u8], cluster: &Cluster) -> Result<()> {

@@ -340,8 +340,6 @@ impl<E: Engine> Shard<E> {
         config.limits.quota_bytes = None;
         let bootstrapped_with =
             placed.as_ref().map(|placed| initial_members(&placed.range.placement));
-        config.limits.users_count_as_data =
-            self.shared.store.priority(range) == multiraft::RangePriority::Normal;
         let state = open_range(self.engine(), range, self.shared.limits(range).state)
             .map_err(state_error)?;
         let mut machine = Machine::open(state, config);

@@ -220,6 +220,15 @@ pub(crate) async fn follow(
     let mut arguments = keyspaces::arguments(&create);
     if mistake.is_none() {
         arguments["source"] = json!({ "endpoints": source.endpoints, "keyspace": source.keyspace, "user": source.user });
+        let files = [
+            ("ca_file", &source.ca_file),
+            ("cert_file", &source.cert_file),
+            ("key_file", &source.key_file),
+            ("password_file", &source.password_file),
+        ];
+        for (name, path) in files {
+            arguments["source"][name] = path.as_str().into();
+        }
     }
     let (handle, caller) = administer(&context, Some(arguments)).await?;
     if let Some(mistake) = mistake {

@@ -293,7 +293,7 @@ fn without_credentials_only_health_metrics_and_the_login_are_reachable() {
     check(block_on(async {
         let metrics_port = ports::free()?;
         let flag = format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}");
-        let mut cluster = with_users(quorate()?.with(&[&flag]), 1)?;
+        let mut cluster = with_users(quorate()?.with(&[&flag, "--public-version=false"]), 1)?;
         let endpoint = cluster.endpoints();
         let server = &mut cluster.servers[0];
         let (client_port, peer_port) = (server.settings.client_port, server.settings.peer_port);
@@ -313,7 +313,7 @@ fn without_credentials_only_health_metrics_and_the_login_are_reachable() {
         assert!(response.contains("etcdserver"), "{response}");
 
         server.terminate()?;
-        server.settings.program.extra.push("--public-version".to_owned());
+        server.settings.program.extra.retain(|flag| !flag.starts_with("--public-version"));
         server.settings.program.extra.push("--metrics-on-client-urls=false".to_owned());
         server.restart()?;
         let monitoring = [&monitoring[..], &["/version"]].concat();

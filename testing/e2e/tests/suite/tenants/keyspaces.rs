@@ -159,7 +159,7 @@ fn a_quota_stops_only_its_own_keyspace() {
         refused(etcdctl(&a, "put k v"), "database space exceeded")?;
         ensure!(etcdctl(&a, "alarm list")?.contains("NOSPACE"));
         run(&main, "keyspace update a --quota 300kB")?;
-        refused(run(&a, "role add r"), "database space exceeded")?;
+        refused(run(&a, "lease grant 60"), "database space exceeded")?;
         for other in [&main, &b] {
             assert_eq!(run(other, &format!("{large}; alarm list"))?, "");
         }
