@@ -235,6 +235,9 @@ pub struct PeerReportResponse {
     /// By range, the ages of the backups that it writes, if they can be restored.
     #[prost(map = "uint64, uint64", tag = "8")]
     pub backup_ages_ms: ::std::collections::HashMap<u64, u64>,
+    /// Its clients that cluster version 2 would refuse. Absent if its release does not record them.
+    #[prost(message, optional, tag = "9")]
+    pub unscoped: ::core::option::Option<super::v1::UnscopedClients>,
 }
 /// Lets a node remove the lost replicas of the catalog by force.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

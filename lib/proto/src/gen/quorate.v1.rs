@@ -570,6 +570,13 @@ pub struct KeyspaceSettings {
     /// Whether all clients of Consul act for one node, "all-callers". Otherwise each IP address is a node.
     #[prost(bool, optional, tag = "11")]
     pub shared_consul_node: ::core::option::Option<bool>,
+    /// Whether it accepts client certificates that name no keyspace. "default" always does. Needs cluster version 2.
+    #[prost(bool, optional, tag = "12")]
+    pub accept_unscoped_certificates: ::core::option::Option<bool>,
+    /// The URLs that the list of members has for each member, if a port or a host name selects the keyspace. They are separated by commas,
+    /// and have at most 1 KiB. Empty: the own address of each node. Needs cluster version 2.
+    #[prost(string, optional, tag = "13")]
+    pub advertise_client_urls: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// Replaces a data range that has lost all its replicas by an empty one. The keyspace then bumps its revision, and compacts there.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1580,6 +1587,41 @@ pub struct UpgradeStatusResponse {
     /// When the active version was finalized, in milliseconds since 1970. 0 if the cluster has never had another one.
     #[prost(uint64, tag = "9")]
     pub finalized_ms: u64,
+    /// The clients that cluster version 2 would refuse. Absent if that version is active.
+    #[prost(message, optional, tag = "10")]
+    pub unscoped: ::core::option::Option<UnscopedClients>,
+}
+/// The clients that use a keyspace other than "default" with a certificate that names no keyspace. A node knows those since its start.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UnscopedClients {
+    /// In the order of their keyspaces and names. At most 1,000, with as many keyspaces as possible.
+    #[prost(message, repeated, tag = "1")]
+    pub clients: ::prost::alloc::vec::Vec<UnscopedClient>,
+    /// Whether further keyspaces have such clients.
+    #[prost(bool, tag = "2")]
+    pub has_more_keyspaces: bool,
+    /// The shortest time for which one of the nodes has recorded them.
+    #[prost(uint64, tag = "3")]
+    pub observed_s: u64,
+    /// The names of the nodes whose clients are unknown, because they are down or run an earlier release.
+    #[prost(string, repeated, tag = "4")]
+    pub unknown_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The certificates with one common name, in one keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnscopedClient {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The common name. It may be empty.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The address of the last such client.
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    /// The time since it has last used the keyspace, to within ten seconds.
+    #[prost(uint64, tag = "4")]
+    pub idle_s: u64,
 }
 /// What a node has last published about its release and its data directory. All versions are 0 if it has never started.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1607,11 +1649,19 @@ pub struct NodeVersions {
     pub needed_version: u32,
 }
 /// Makes a later cluster version active. No node can then return to a release that lacks it.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpgradeFinalizeRequest {
     /// The version. With 0, it is the newest that all nodes support.
     #[prost(uint32, tag = "1")]
     pub version: u32,
+    /// The keyspaces that get the setting accept_unscoped_certificates, at the moment at which version 2 becomes active.
+    #[prost(string, repeated, tag = "2")]
+    pub accept_unscoped_certificates: ::prost::alloc::vec::Vec<
+        ::prost::alloc::string::String,
+    >,
+    /// Finalizes even if other keyspaces have UnscopedClients, which then lose their access.
+    #[prost(bool, tag = "3")]
+    pub refuse_other_unscoped_certificates: bool,
 }
 /// The version is active. If both versions are equal, nothing has changed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
