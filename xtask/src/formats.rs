@@ -124,8 +124,11 @@ fn write(since: &str) -> Result<()> {
 
 fn newest_version() -> Result<u32> {
     let source = fs::read_to_string(root().join("lib/cluster-version/src/lib.rs"))?;
-    let rest = source.split_once("const NEWEST: ClusterVersion = ClusterVersion(");
-    Ok(rest.and_then(|(_, rest)| rest.split_once(')')).context("no constant NEWEST")?.0.parse()?)
+    let between =
+        |before: &str, after: char| Some(source.split_once(before)?.1.split_once(after)?.0);
+    let name = between("const NEWEST: ClusterVersion = ClusterVersion::", ';');
+    let number = name.and_then(|name| between(&format!("const {name}: Self = Self("), ')'));
+    Ok(number.context("NEWEST must name a constant of ClusterVersion")?.parse()?)
 }
 
 /// The newest cluster version, if it can still get new formats.
@@ -335,6 +338,13 @@ enum Phase {
     fn compare(from: &str, to: &str) -> Result<Vec<String>> {
         let listed = fields(SOURCE).into_iter().map(|line| (line, "1".to_owned())).collect();
         additions(&listed, &fields(&SOURCE.replace(from, to)).into_iter().collect())
+    }
+
+    #[test]
+    fn the_newest_version_is_the_last_released_one_or_the_next() {
+        let has_examples = |version: u32| root().join(format!("formats/{version}")).exists();
+        let newest = newest_version().unwrap();
+        assert!(has_examples(newest - 1) && !has_examples(newest + 1), "{newest}");
     }
 
     #[test]

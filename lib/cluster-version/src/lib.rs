@@ -113,7 +113,9 @@ impl fmt::Display for Supported {
 pub fn supported() -> Supported {
     #[cfg(feature = "next-version")]
     if next::is_running() {
-        return Supported { oldest: NEWEST, newest: next::VERSION };
+        return Supported { oldest: OLDEST, newest: next::VERSION };
+    } else if next::is_previous() {
+        return Supported { oldest: OLDEST, newest: OLDEST };
     }
     Supported { oldest: OLDEST, newest: NEWEST }
 }
@@ -124,6 +126,8 @@ pub fn release() -> &'static str {
     #[cfg(feature = "next-version")]
     if next::is_running() {
         return next::RELEASE;
+    } else if next::is_previous() {
+        return next::PREVIOUS_RELEASE;
     }
     env!("CARGO_PKG_VERSION")
 }

@@ -10,11 +10,17 @@
 //! | file | side files have a line with their length | `storage` |
 //! | backup object | values have a prefix | `backup` |
 //! | hash | corruption checks invert it | `keyspace` |
+//!
+//! The next release supports all versions of the present one, so that both can found a cluster together. With [`PREVIOUS_VARIABLE`], a
+//! process supports only the oldest version instead. Its cluster stays at that version, like one of the previous release.
 
 use std::cell::Cell;
 use std::sync::LazyLock;
 
 use crate::{ClusterVersion, NEWEST};
+
+/// The newest real version.
+pub const PRESENT_VERSION: ClusterVersion = NEWEST;
 
 /// The version after the newest real one.
 pub const VERSION: ClusterVersion = ClusterVersion(NEWEST.0 + 1);
@@ -22,7 +28,11 @@ pub const VERSION: ClusterVersion = ClusterVersion(NEWEST.0 + 1);
 /// The environment variable that makes a process the next release.
 pub const VARIABLE: &str = "NEXT_RELEASE_OF_QUORATE";
 
+/// The environment variable that limits a process to the oldest version.
+pub const PREVIOUS_VARIABLE: &str = "PREVIOUS_RELEASE_OF_QUORATE";
+
 pub(crate) const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), "-next");
+pub(crate) const PREVIOUS_RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), "-previous");
 
 pub(crate) const CHANGES: &[(ClusterVersion, &str)] = &[(
     VERSION,
@@ -33,6 +43,13 @@ pub(crate) const CHANGES: &[(ClusterVersion, &str)] = &[(
 const SEAL_KEY: [u8; 2] = [0xc5, 0x3e];
 
 static OF_PROCESS: LazyLock<bool> = LazyLock::new(|| std::env::var_os(VARIABLE).is_some());
+
+static IS_PREVIOUS: LazyLock<bool> =
+    LazyLock::new(|| std::env::var_os(PREVIOUS_VARIABLE).is_some());
+
+pub(crate) fn is_previous() -> bool {
+    *IS_PREVIOUS
+}
 
 thread_local! {
     static OF_THREAD: Cell<Option<bool>> = const { Cell::new(None) };

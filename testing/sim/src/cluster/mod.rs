@@ -416,7 +416,7 @@ impl Cluster {
         let wall_s = self.net.draw(2 * wrong + 1).cast_signed() - wrong.cast_signed();
         let version = match initial_members {
             Some(_) => profile.versions.of_initial_member(id.0 - 1),
-            None if self.upgrades.target > cluster_version::supported().oldest => Version::Later,
+            None if self.upgrades.target == cluster_version::next::VERSION => Version::Later,
             None if self.healed && profile.versions.is_rolling => Version::Later,
             None => Version::Ours,
         };

@@ -22,7 +22,6 @@ use crate::check::{Finding, unreadable};
 use crate::profile::{Version, Versions};
 
 /// What the nodes have shown of the cluster version so far.
-#[derive(Default)]
 pub(crate) struct Observed {
     pub(super) target: ClusterVersion,
     active: ClusterVersion,
@@ -30,6 +29,19 @@ pub(crate) struct Observed {
     /// The values for the new setting that wait for their responses, by node, process and token.
     asked: BTreeMap<(NodeId, u64, Token), u64>,
     acknowledged: u64,
+}
+
+impl Default for Observed {
+    /// The directories of a simulated cluster begin with the newest real version.
+    fn default() -> Self {
+        Self {
+            target: next::PRESENT_VERSION,
+            active: next::PRESENT_VERSION,
+            was_proposed: false,
+            asked: BTreeMap::new(),
+            acknowledged: 0,
+        }
+    }
 }
 
 impl Host {
