@@ -1,5 +1,7 @@
 //! `cert`: creates certificates for TLS.
 
+mod hosts;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -8,6 +10,7 @@ use std::{fs, io};
 use daemon::create_secret;
 use net::tls::{Authority, Issued, Purpose};
 
+use self::hosts::{Hosts, parse_hosts};
 use crate::exit::{Exit, Result};
 use crate::print::json::Object;
 use crate::print::{Style, print_outcome, text};
@@ -49,17 +52,19 @@ enum What {
     /// Create the certificate of a member: NAME.crt and NAME.key
     Node {
         /// Name of the member
+        #[arg(value_parser = parse_node_name)]
         name: String,
-        /// Host names and IP addresses in the URLs of the member
-        #[arg(required = true)]
-        hosts: Vec<String>,
+        /// Host names and IP addresses of the member, or its URLs, separated by spaces or commas
+        #[arg(required = true, value_parser = parse_hosts)]
+        hosts: Vec<Hosts>,
     },
     /// Create the certificate of a client: NAME.crt and NAME.key
     Client {
         /// Common name in the certificate, and name of its user
+        #[arg(value_parser = parse_name)]
         name: String,
-        /// Restrict the certificate to these keyspaces. Otherwise it is valid in all of them, including default
-        #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+        /// The keyspaces in which the certificate is valid [default: the keyspace default, and those with --accept-unscoped-certificates]
+        #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = super::keyspace::parse_name)]
         only_keyspaces: Vec<String>,
         /// Name no user in the certificate. The client must then log in with a password. Clients of the JSON gateway need this
         #[arg(long)]
@@ -84,6 +89,21 @@ fn parse_validity(text: &str) -> std::result::Result<Duration, String> {
     }
 }
 
+/// A name must match that of a user or a member exactly, and these differences are invisible.
+fn parse_name(name: &str) -> std::result::Result<String, &'static str> {
+    if name.trim() != name || name.contains(|c: char| c.is_control() || c == '\u{feff}') {
+        return Err("a name has no control characters, and no spaces at its ends");
+    }
+    Ok(name.to_owned())
+}
+
+fn parse_node_name(name: &str) -> std::result::Result<String, &'static str> {
+    if name.contains(',') {
+        return Err("a certificate has one name: run the command for each member");
+    }
+    parse_name(name)
+}
+
 impl CertArgs {
     /// Runs the command.
     ///
@@ -102,15 +122,17 @@ impl CertArgs {
             }
             What::Node { name, hosts } => {
                 let authority = self.issuer(valid_for(365))?;
-                let issued = authority.issue(name, hosts, Purpose::Member, valid_for(365));
+                let hosts = Vec::from_iter(hosts.iter().flat_map(|some| some.0.clone()));
+                let issued = authority.issue(name, &hosts, Purpose::Member, valid_for(365));
                 (name.as_str(), issued.map_err(Exit::bad_args)?)
+            }
+            What::Revoke { .. } if self.valid_for.is_some() => {
+                return Err(Exit::bad_args(
+                    "a revocation never ends, so --valid-for does not apply",
+                ));
             }
             What::Revoke { files } => return self.revoke(files, style),
             What::Client { name, only_keyspaces, no_common_name } => {
-                let mut names = only_keyspaces.iter();
-                names
-                    .try_for_each(|name| catalog::check_keyspace_name(name))
-                    .map_err(Exit::bad_args)?;
                 let authority = self.issuer(valid_for(365))?;
                 let user = if *no_common_name { "" } else { name };
                 let issued = authority.issue_for_keyspaces(user, only_keyspaces, valid_for(365));
@@ -152,12 +174,12 @@ impl CertArgs {
     fn revoke(&self, files: &[PathBuf], style: Style) -> Result<()> {
         let (all_file, list_file) = (self.dir.join("revoked.pem"), self.dir.join("revoked.crl"));
         let failed = |path: &Path, error| Exit::io(format!("{}: {error}", path.display()));
-        let mut all = match fs::read_to_string(&all_file) {
+        let mut all = match ::text::file::read(&all_file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
             text => certificates(&text.map_err(|error| failed(&all_file, error))?).collect(),
         };
         for file in files {
-            let text = fs::read_to_string(file).map_err(|error| failed(file, error))?;
+            let text = ::text::file::read(file).map_err(|error| failed(file, error))?;
             let none = || Exit::bad_args(format!("{} contains no certificate", file.display()));
             all.insert(certificates(&text).next().ok_or_else(none)?);
         }
@@ -182,9 +204,15 @@ impl CertArgs {
     fn authority(&self) -> Result<Authority> {
         let [certificate, key] = files(&self.dir, "ca")?;
         let read = |path: &Path| {
-            fs::read_to_string(path).map_err(|error| {
+            ::text::file::read(path).map_err(|error| {
                 let path = path.display();
-                Exit::io(format!("{path}: {error}. Create an authority first: quorate cert ca"))
+                if error.kind() != io::ErrorKind::NotFound {
+                    return Exit::io(format!("{path}: {error}"));
+                }
+                let dir = ::text::shell::path(&self.dir);
+                Exit::io(format!(
+                    "{path}: {error}. Create an authority first: quorate cert ca --dir={dir}"
+                ))
             })
         };
         let issued = Issued { certificate: read(&certificate)?, key: read(&key)? };
@@ -226,6 +254,22 @@ mod tests {
         assert!(revoke("alice.key").is_err());
         let all = fs::read_to_string(dir.path().join("revoked.pem")).unwrap();
         assert_eq!(certificates(&all).count(), 2);
+    }
+
+    #[test]
+    fn the_advice_quotes_the_directory_and_names_are_exact() {
+        let dir = tempfile::tempdir().unwrap();
+        let args =
+            CertArgs { dir: dir.path().join("My Certs; id"), valid_for: None, what: What::Ca };
+        let error = args.authority().err().unwrap();
+        assert!(
+            format!("{error:?}").contains(&format!("--dir='{}'", args.dir.display())),
+            "{error:?}"
+        );
+        assert!(
+            ["alice ", "alice\r", "\u{feff}alice"].iter().all(|name| parse_name(name).is_err())
+        );
+        assert!(parse_name("Doe, Jo").is_ok() && parse_node_name("a,b").is_err());
     }
 
     #[test]
