@@ -50,6 +50,9 @@ func main() {
 		check(err)
 		config.TLS, config.Username, config.Password = tls, "app", "secret"
 	}
+	if os.Args[1] == "synced" {
+		config.AutoSyncInterval = 200 * time.Millisecond
+	}
 	client, err := clientv3.New(config)
 	check(err)
 	defer client.Close()
@@ -61,6 +64,8 @@ func main() {
 		count(client)
 	} else if os.Args[1] == "steady" {
 		steady(client)
+	} else if os.Args[1] == "synced" {
+		synced(ctx, client)
 	} else {
 		use(ctx, client)
 	}

@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -13,6 +15,16 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 )
+
+// Waits until the client has replaced its only endpoint by those of the members, and then sends requests. Prints its last endpoints.
+func synced(ctx context.Context, client *clientv3.Client) {
+	for len(client.Endpoints()) == 1 {
+		check(ctx.Err())
+		time.Sleep(20 * time.Millisecond)
+	}
+	steady(client)
+	fmt.Println("endpoints:", strings.Join(slices.Sorted(slices.Values(client.Endpoints())), ","))
+}
 
 // Sends requests until stdin ends, and prints each failure. It retries nothing beyond what the client does by itself.
 // One watch must receive each write, and one session must stay alive.

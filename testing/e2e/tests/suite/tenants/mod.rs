@@ -3,6 +3,7 @@
 mod administration;
 mod catalog;
 mod keyspaces;
+mod members;
 pub(crate) mod paused_jobs;
 pub(crate) mod quarantined_replicas;
 mod shards;
