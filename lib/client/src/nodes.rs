@@ -157,8 +157,19 @@ impl Client {
         &self,
         version: u32,
     ) -> crate::Result<pb::UpgradeFinalizeResponse> {
-        let request = pb::UpgradeFinalizeRequest { version };
-        self.call_within(Safety::Write, method::UPGRADE_FINALIZE, &request, LONG_TIMEOUT).await
+        self.upgrade_finalize_with(&pb::UpgradeFinalizeRequest { version, ..Default::default() })
+            .await
+    }
+
+    /// Like [`Self::upgrade_finalize`], and says what happens to the clients whose certificates name no keyspace.
+    ///
+    /// # Errors
+    /// Those of [`Self::upgrade_finalize`]. The call is also rejected if such clients would lose their access without consent.
+    pub async fn upgrade_finalize_with(
+        &self,
+        request: &pb::UpgradeFinalizeRequest,
+    ) -> crate::Result<pb::UpgradeFinalizeResponse> {
+        self.call_within(Safety::Write, method::UPGRADE_FINALIZE, request, LONG_TIMEOUT).await
     }
 
     /// Cancels a finalization, so that the nodes can return to the previous release.

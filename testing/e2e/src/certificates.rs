@@ -1,6 +1,7 @@
 //! Certificates for tests with TLS.
 
 use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -15,6 +16,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 pub struct Files {
     dir: TempDir,
     ca: Authority,
+    /// Held while a certificate is issued on demand.
+    issuing: Mutex<()>,
 }
 
 impl Files {
@@ -27,7 +30,7 @@ impl Files {
         let dir = tempfile::tempdir()?;
         let (ca, issued) = Authority::create("ca", DAY)?;
         let (other, _) = Authority::create("ca", DAY)?;
-        let files = Self { dir, ca };
+        let files = Self { dir, ca, issuing: Mutex::default() };
         files.write("ca", &issued)?;
         let addresses = (1..=ports::HOSTS).map(|number| ports::host(number).to_string());
         let hosts: Vec<String> = addresses.chain(["localhost".to_owned()]).collect();
@@ -52,6 +55,26 @@ impl Files {
     /// Issues the certificate of a client that may use only this keyspace.
     pub fn issue_for_keyspace(&self, name: &str, keyspace: &str) -> Result<()> {
         self.write(name, &self.ca.issue_for_keyspaces(name, &[keyspace.to_owned()], DAY)?)
+    }
+
+    /// Returns the name of the files with which a user reaches both `default` and a keyspace. For `default`, that is the name of the user.
+    pub fn for_keyspace(&self, user: &str, keyspace: &str) -> Result<String> {
+        if ["default", "system"].contains(&keyspace) {
+            return Ok(user.to_owned());
+        }
+        let name = format!("{user}-in-{keyspace}");
+        let _issuing = self.issuing.lock().unwrap_or_else(PoisonError::into_inner);
+        if !self.path(&format!("{name}.key")).exists() {
+            let keyspaces = ["default".to_owned(), keyspace.to_owned()];
+            self.write(&name, &self.ca.issue_for_keyspaces(user, &keyspaces, DAY)?)?;
+        }
+        Ok(name)
+    }
+
+    /// Like [`Files::for_keyspace`], for the keyspace that a command line selects.
+    pub fn for_command(&self, user: &str, line: &str) -> Result<String> {
+        let mut words = line.split([' ', '=']).skip_while(|word| *word != "--keyspace");
+        self.for_keyspace(user, words.nth(1).unwrap_or("default"))
     }
 
     fn write(&self, name: &str, issued: &Issued) -> Result<()> {

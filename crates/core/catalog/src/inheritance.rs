@@ -4,8 +4,8 @@
 //! |---|---|---|---|
 //! | behaviour: splits, commit-wait, automatic compaction | yes | yes | yes |
 //! | rate limit | no | yes | is reported |
-//! | quota, networks for checks | no | with consent | is reported |
-//! | port, published DNS | no | with consent, under the same name | is reported |
+//! | quota, networks for checks, unscoped certificates | no | with consent | is reported |
+//! | port, advertised URLs, published DNS | no | with consent, under the same name | is reported |
 //!
 //! The last three rows are *privileges*. They are not inherited blindly, because anyone who can write to an unencrypted backup, or who runs
 //! a source, can choose their values.
@@ -52,9 +52,10 @@ fn options(settings: &KeyspaceSettings) -> Vec<(&'static str, String)> {
         commit_wait,
         auto_compaction,
         shared_consul_node,
+        accept_unscoped_certificates,
+        advertise_client_urls,
     } = settings;
     let mode = |mode: SplitMode| mode.as_str_name().to_lowercase().replace('_', "-");
-    let printable = |text: &String| text.replace(|c: char| !c.is_ascii_graphic(), "");
     let all = [
         (
             "quota",
@@ -65,10 +66,15 @@ fn options(settings: &KeyspaceSettings) -> Vec<(&'static str, String)> {
         ("split", split.map(|_| mode(settings.split()))),
         ("range-bytes", range_bytes.map(|bytes| bytes.to_string())),
         ("publish-dns", publish_dns.map(|is_on| is_on.to_string())),
-        ("check-networks", check_networks.as_ref().map(printable)),
+        ("check-networks", check_networks.clone()),
         ("commit-wait", commit_wait.map(|is_on| is_on.to_string())),
-        ("auto-compaction", auto_compaction.as_ref().map(printable)),
+        ("auto-compaction", auto_compaction.clone()),
         ("shared-consul-node", shared_consul_node.map(|is_on| is_on.to_string())),
+        (
+            "accept-unscoped-certificates",
+            accept_unscoped_certificates.map(|is_on| is_on.to_string()),
+        ),
+        ("advertise-client-urls", advertise_client_urls.clone()),
     ];
     all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
@@ -93,7 +99,8 @@ fn missing(
             && !own.contains(option)
             && counts(option.0)
     });
-    let words = Vec::from_iter(found.iter().map(|(name, value)| format!("--{name}={value}")));
+    let word = |(name, value): &(&str, String)| format!("--{name}={}", text::shell::word(value));
+    let words = Vec::from_iter(found.iter().map(word));
     (!words.is_empty()).then(|| words.join(" "))
 }
 
@@ -114,6 +121,8 @@ impl Inheritance {
             commit_wait,
             auto_compaction,
             shared_consul_node,
+            accept_unscoped_certificates,
+            advertise_client_urls,
         } = original;
         Self {
             behaviour: KeyspaceSettings {
@@ -130,6 +139,8 @@ impl Inheritance {
                 port,
                 publish_dns,
                 check_networks,
+                accept_unscoped_certificates,
+                advertise_client_urls,
                 ..Default::default()
             },
         }
@@ -142,10 +153,11 @@ impl Inheritance {
         merged(self.behaviour, given)
     }
 
-    /// Drops the port and the published DNS. A keyspace that is restored under another name must not take the clients of its original.
+    /// Drops the port, the advertised URLs and the published DNS. A keyspace that is restored under another name must not take the clients of its original.
     #[must_use]
     pub fn renamed(mut self) -> Self {
         self.privileges.port = None;
+        self.privileges.advertise_client_urls = None;
         self.privileges.publish_dns = None;
         self
     }
@@ -232,6 +244,27 @@ mod tests {
         };
         assert_eq!(all().restored(Some(false), None, 100), Ok(plain));
         assert_eq!(all().restored(Some(false), None, 900).unwrap().quota_bytes, Some(500));
+    }
+
+    #[test]
+    fn access_by_certificate_and_urls_need_consent_and_are_quoted() {
+        let all = || {
+            Inheritance::of(KeyspaceSettings {
+                accept_unscoped_certificates: Some(true),
+                advertise_client_urls: Some("http://a;reboot:1".to_owned()),
+                ..Default::default()
+            })
+        };
+        let none = KeyspaceSettings::default();
+        assert_eq!(all().without_privileges(&none), none);
+        assert_eq!(all().restored(Some(false), None, 0), Ok(none));
+        let question = all().restored(None, None, 0).unwrap_err();
+        assert_eq!(
+            question.options,
+            "--accept-unscoped-certificates=true --advertise-client-urls='http://a;reboot:1'"
+        );
+        let renamed = all().renamed().restored(Some(true), None, 0).unwrap();
+        assert!(renamed.accept_unscoped_certificates() && renamed.advertise_client_urls.is_none());
     }
 
     #[test]

@@ -10,6 +10,7 @@ pub(crate) const BACKUPS: Bytes = Bytes::from_static(b"backups");
 pub(crate) const COUNTS: Bytes = Bytes::from_static(b"counts");
 pub(crate) const SETTINGS: Bytes = Bytes::from_static(b"settings");
 pub(crate) const VERSION: Bytes = Bytes::from_static(b"version");
+pub(crate) const ACCEPTING: &str = "accepting/";
 pub(crate) const DISCOVERY: &str = "discovery/";
 pub(crate) const EVENTS: &str = "events/";
 pub(crate) const BOOTSTRAP_ROWS: &str = "bootstrap-rows/";

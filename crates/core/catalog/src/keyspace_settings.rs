@@ -5,6 +5,7 @@
 //! INVARIANT: No request changes a priority. A range with the high priority never hibernates and has the limits of a whole node, so
 //! a node can run only a few. A node also reads the priority only when it starts a replica.
 
+use cluster_version::ClusterVersion;
 use keyspace::times::CommitWaitSetting;
 use keyspace::{Error, Transaction};
 use multiraft::RangePriority;
@@ -13,8 +14,9 @@ use prost::Message as _;
 use crate::change::Editor;
 use crate::read::{record, store};
 use crate::{
-    AutoCompaction, Catalog as _, InvalidAutoCompaction, Keyspace, KeyspaceSettings, Networks,
-    NetworksError, RangeDescriptor, Refusal, auto_compaction, keys, ranges,
+    AutoCompaction, Catalog as _, ClientUrlsError, InvalidAutoCompaction, Keyspace,
+    KeyspaceSettings, Networks, NetworksError, RangeDescriptor, Refusal, SplitMode,
+    auto_compaction, keys, parse_client_urls, ranges,
 };
 
 /// The size from which a range splits, unless its keyspace has another one.
@@ -70,7 +72,7 @@ impl Keyspace {
             check_networks: Some(self.settings.check_networks().to_owned()),
             commit_wait: Some(self.settings.commit_wait()),
             shared_consul_node: Some(self.settings.shared_consul_node()),
-            ..self.settings
+            ..self.settings.clone()
         }
     }
 }
@@ -104,6 +106,12 @@ pub enum SettingsError {
     /// The automatic compaction is invalid.
     #[error(transparent)]
     AutoCompaction(#[from] InvalidAutoCompaction),
+    /// The advertised URLs are invalid.
+    #[error(transparent)]
+    ClientUrls(#[from] ClientUrlsError),
+    /// No mode of splits has this number.
+    #[error("{0} is no mode of splits: use NEVER, ON_DEMAND or ALWAYS")]
+    Split(i32),
 }
 
 /// Checks the bounds of the settings that a client has sent.
@@ -117,11 +125,24 @@ pub fn check_keyspace_settings(settings: &KeyspaceSettings) -> Result<(), Settin
     if (1..RANGE_BYTES_MIN).contains(&settings.range_bytes()) {
         return Err(SettingsError::RangeBytes);
     }
+    if let Some(number) = settings.split.filter(|&number| !SplitMode::is_valid(number)) {
+        return Err(SettingsError::Split(number));
+    }
     settings.check_networks().parse::<Networks>()?;
+    parse_client_urls(settings.advertise_client_urls())?;
     if let Some(text) = &settings.auto_compaction {
         AutoCompaction::parse(text)?;
     }
     Ok(())
+}
+
+/// The part of the settings that a cluster with this `active` version can store.
+pub(crate) fn storable(mut settings: KeyspaceSettings, active: ClusterVersion) -> KeyspaceSettings {
+    if active < ClusterVersion::SECOND {
+        settings.accept_unscoped_certificates = None;
+        settings.advertise_client_urls = None;
+    }
+    settings
 }
 
 /// Gives a new keyspace the settings of its request, and the default quota. The caller stores the keyspace.
@@ -159,6 +180,9 @@ fn merge(
     keyspace: &mut Keyspace,
     mut given: KeyspaceSettings,
 ) -> Result<(), Error> {
+    if storable(given.clone(), txn.version_record()?.active()) != given {
+        return Err(Error::UpgradeUnfinished);
+    }
     let priority = keyspace.settings.has_high_priority;
     given.has_high_priority = None;
     if let Some(port) = given.port {

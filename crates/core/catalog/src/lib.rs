@@ -44,6 +44,7 @@ mod backups;
 mod bootstrap;
 mod bumps;
 mod change;
+mod client_urls;
 mod events;
 mod expected_nodes;
 mod incidents;
@@ -68,6 +69,7 @@ mod settings;
 mod spans;
 mod splits_and_merges;
 mod state;
+mod unscoped;
 mod upgrade;
 mod upgrade_stage;
 mod used_names;
@@ -82,6 +84,7 @@ pub use backups::{
 pub use bootstrap::{InitialMember, bootstrap_cluster, bootstrap_keyspace, continue_alone};
 pub use bumps::OWES_BUMP;
 pub use change::{Change, Facts, Limits, Outcome, Survey, VoteChange, evaluate};
+pub use client_urls::{ClientUrlsError, parse_client_urls};
 pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};
 pub use expected_nodes::full_members;
 pub use incidents::{Incident, IncidentRecord, Owner};
@@ -118,5 +121,6 @@ pub use splits_and_merges::{
     SplitsAndMerges,
 };
 pub use state::{KeyspaceState, Refusal};
+pub use unscoped::UnscopedAccess;
 pub use upgrade::{NodeVersions, UpgradeAction, UpgradeChange, VersionRecord};
 pub use upgrade_stage::{Upgrade, UpgradeStage};

@@ -18,7 +18,8 @@
 //! Every current node counts, even one that has never started. A removed node does not, so a dead node blocks nothing for ever.
 //!
 //! The first catalog of a cluster has no version, because its initial members must write the same bytes, whatever their releases. It
-//! finalizes by itself once all of them have started, and only to a version that the first of them has supported.
+//! finalizes by itself once all of them have started, and only to a version that the first of them has supported. That is no upgrade, so it
+//! causes no event and no problem.
 
 use cluster_version::{ClusterVersion, DirectoryVersion, Supported, clean_release};
 use keyspace::{Error, Transaction};
@@ -26,7 +27,7 @@ use prost::Message;
 
 use crate::change::Editor;
 use crate::read::store;
-use crate::{Catalog as _, NodeRecord, events, keys};
+use crate::{Catalog as _, NodeRecord, events, keys, unscoped};
 
 /// Backups keep the previous format for this long after a finalization, so that the previous release can restore each write that was
 /// acknowledged before it. The catalog's clock has whole seconds and may be one behind, and the clocks of other leaders may be ahead.
@@ -46,10 +47,10 @@ pub struct VersionRecord {
     /// The number of the latest proposal. It never decreases, unless a recovery loses entries.
     #[prost(uint64, tag = "4")]
     pub attempt: u64,
-    /// In a new cluster: the version that it proposes by itself.
+    /// In a new cluster: the version that it proposes by itself, until that is active.
     #[prost(uint32, optional, tag = "5")]
     initial: Option<u32>,
-    /// Shortly after the active version was finalized, in milliseconds since 1970. 0 if the cluster has never had another one.
+    /// Shortly after the active version was finalized, in milliseconds since 1970. 0 if the cluster has begun with it.
     #[prost(uint64, tag = "6")]
     pub finalized_ms: u64,
     /// A release that supports the target.
@@ -79,7 +80,7 @@ impl VersionRecord {
         self.proposal.map(ClusterVersion::new)
     }
 
-    /// Whether the cluster is new, and waits for its initial members to choose its version.
+    /// Whether the cluster is new, and its initial members have not activated its first version yet.
     #[must_use]
     pub fn is_initial(&self) -> bool {
         self.initial.is_some()
@@ -175,7 +176,7 @@ impl NodeVersions {
 }
 
 /// A request to change the [`VersionRecord`].
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct UpgradeChange {
     /// What to do.
     #[prost(enumeration = "UpgradeAction", tag = "1")]
@@ -183,6 +184,9 @@ pub struct UpgradeChange {
     /// For [`UpgradeAction::Propose`].
     #[prost(uint32, tag = "2")]
     pub version: u32,
+    /// For [`UpgradeAction::Propose`]: the keyspaces that [accept unscoped certificates](crate::UnscopedAccess) from version 2 on.
+    #[prost(string, repeated, tag = "3")]
+    pub accepting: Vec<String>,
 }
 
 /// The kinds of changes.
@@ -198,7 +202,7 @@ pub enum UpgradeAction {
 
 impl From<UpgradeAction> for UpgradeChange {
     fn from(action: UpgradeAction) -> Self {
-        Self { action: action.into(), version: 0 }
+        Self { action: action.into(), ..Self::default() }
     }
 }
 
@@ -246,11 +250,28 @@ fn save(editor: &mut Editor<'_, '_>, record: &VersionRecord) -> Result<(), Error
     store(editor.txn, &keys::VERSION, record)
 }
 
-fn announce(editor: &mut Editor<'_, '_>, text: String) -> Result<(), Error> {
-    events::record(editor, "upgrade", text)
+fn announce(
+    editor: &mut Editor<'_, '_>,
+    record: &VersionRecord,
+    text: String,
+) -> Result<(), Error> {
+    if record.is_initial() { Ok(()) } else { events::record(editor, "upgrade", text) }
 }
 
 pub(crate) fn change(editor: &mut Editor<'_, '_>, change: UpgradeChange) -> Result<(), Error> {
+    change_record(editor, &change)?;
+    if change.accepting.is_empty() {
+        return Ok(());
+    }
+    let record = editor.txn.version_record()?;
+    if record.proposed().unwrap_or(record.target()) < ClusterVersion::SECOND {
+        return Err(Error::UpgradeUnfinished);
+    }
+    unscoped::mark(editor.txn, &change.accepting)?;
+    unscoped::apply_markers(editor.txn, record.active())
+}
+
+fn change_record(editor: &mut Editor<'_, '_>, change: &UpgradeChange) -> Result<(), Error> {
     let mut record = editor.txn.version_record()?;
     let version = ClusterVersion::new(change.version);
     match UpgradeAction::try_from(change.action).map_err(|_| Error::NotCapable)? {
@@ -262,6 +283,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: UpgradeChange) -> Resu
             return Err(Error::Unsafe(text.to_owned()));
         }
         UpgradeAction::Propose => {
+            record.initial = None;
             propose(editor, &mut record, version)?;
             let nodes = editor.txn.node_records()?;
             if let Some(objection) = nodes.iter().find_map(|node| node.objection(&record)) {
@@ -288,9 +310,10 @@ fn propose(
     assert!(version > record.target(), "a cluster version never decreases");
     record.proposal = Some(version.get());
     record.attempt = record.attempt.saturating_add(1);
-    record.initial = None;
     record.cancellation.clear();
-    announce(editor, format!("the finalization of cluster version {version} has begun"))
+    // A cancelled attempt leaves its markers, because the previous release may be the one that cancels it.
+    unscoped::take_markers(editor.txn)?;
+    announce(editor, record, format!("the finalization of cluster version {version} has begun"))
 }
 
 fn cancel(
@@ -299,7 +322,12 @@ fn cancel(
     why: String,
 ) -> Result<(), Error> {
     let Some(version) = record.proposal.take() else { return Ok(()) };
-    announce(editor, format!("the finalization of cluster version {version} is cancelled {why}"))?;
+    record.initial = None;
+    announce(
+        editor,
+        record,
+        format!("the finalization of cluster version {version} is cancelled {why}"),
+    )?;
     record.cancellation = why;
     Ok(())
 }
@@ -326,7 +354,7 @@ pub(crate) fn observe(editor: &mut Editor<'_, '_>, own: &NodeVersions) -> Result
         record.release.clone_from(&own.release);
     }
     let lowest = record.initial.map(|initial| initial.min(own.newest));
-    record.initial = lowest.filter(|&initial| initial > record.target);
+    record.initial = lowest.filter(|&initial| initial > record.active);
 
     // Both cases need a recovery that has lost entries which this node has seen.
     if own.attempt > record.attempt {
@@ -355,6 +383,7 @@ pub(crate) fn advance(editor: &mut Editor<'_, '_>) -> Result<(), Error> {
     let nodes = editor.txn.node_records()?;
     if let Some(initial) = record.initial
         && ClusterVersion::new(initial) > record.target()
+        && record.proposal.is_none()
         && nodes.iter().all(|node| node.versions.is_some())
     {
         propose(editor, &mut record, ClusterVersion::new(initial))?;
@@ -370,14 +399,17 @@ pub(crate) fn advance(editor: &mut Editor<'_, '_>) -> Result<(), Error> {
         record.release = releases.map(|own| own.release.clone()).next().unwrap_or_default();
         let text =
             format!("all nodes have confirmed cluster version {proposed}, which is now final");
-        announce(editor, text)?;
+        announce(editor, &record, text)?;
     }
     let target = record.target();
     if record.active() < target && nodes.iter().all(|node| node.has_stored(target)) {
         record.active = target.get();
-        record.finalized_ms =
-            editor.facts.unix_time_s.saturating_add(CLOCK_MARGIN_S).saturating_mul(1000);
-        announce(editor, format!("cluster version {target} is active"))?;
+        announce(editor, &record, format!("cluster version {target} is active"))?;
+        if record.initial.take().is_none() {
+            record.finalized_ms =
+                editor.facts.unix_time_s.saturating_add(CLOCK_MARGIN_S).saturating_mul(1000);
+        }
+        unscoped::apply_markers(editor.txn, target)?;
         #[cfg(feature = "next-version")]
         crate::next::activate(editor, target)?;
     }

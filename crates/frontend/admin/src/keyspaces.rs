@@ -33,9 +33,14 @@ pub(crate) async fn administer(
     context: &Context,
     arguments: Option<Value>,
 ) -> Result<(Handle, Caller), Failure> {
+    let is_change = arguments.is_some();
     context.audit(|| arguments);
     linearizable_view(&context.keyspace).await?;
-    Ok((administer_locally(context, None).await?, context.caller().await?))
+    let handle = administer_locally(context, None).await?;
+    if is_change {
+        crate::upgrade::wait_for_first_version(&handle).await?;
+    }
+    Ok((handle, context.caller().await?))
 }
 
 /// Checks the caller against the users and roles that this member knows, for calls that must work without a quorum.
@@ -109,6 +114,10 @@ fn with_settings(mut arguments: Value, mut settings: pb::KeyspaceSettings) -> Va
     // Truncate an invalid list of networks. The caller is not authorized yet, and only a valid list has a bounded length.
     if settings.check_networks().parse::<catalog::Networks>().is_err() {
         settings.check_networks = Some(short(settings.check_networks()));
+    }
+    if catalog::parse_client_urls(settings.advertise_client_urls()).is_err() {
+        // An invalid URL may contain a password.
+        settings.advertise_client_urls = Some("(invalid)".to_owned());
     }
     settings.auto_compaction = settings.auto_compaction.as_deref().map(short);
     if let Value::Object(settings) = json!(settings) {
@@ -324,6 +333,12 @@ pub(crate) async fn update(
 }
 
 pub(crate) fn new_settings(request: &pb::KeyspaceUpdateRequest) -> Result<KeyspaceChange, Failure> {
+    if request.name == DEFAULT_KEYSPACE
+        && request.settings().accept_unscoped_certificates == Some(false)
+    {
+        let text = "quorate: keyspace default always accepts certificates that name no keyspace";
+        return Err(Failure::new(Code::InvalidArgument, text));
+    }
     Ok(KeyspaceChange {
         settings: checked_settings(request.settings())?,
         rules: checked(request.rules.clone())?,

@@ -57,6 +57,7 @@ mod state;
 mod status;
 mod system;
 mod tenants;
+mod unscoped;
 mod upgrade;
 
 pub use ports::{PortStates, Ports};

@@ -18,7 +18,7 @@ use serde_json::json;
 
 use crate::keyspaces::{administer, administer_locally};
 use crate::peer::{self, REPORT_TIMEOUT, keep_top};
-use crate::status;
+use crate::{status, unscoped};
 
 /// The maximum length of the rankings.
 const TOP_MAX: u32 = 100;
@@ -151,6 +151,9 @@ pub(crate) async fn list(
     let sizes = reports.values().flat_map(|report| report.size_bytes.clone());
     let rates = reports.values().flat_map(|report| report.calls_per_s.clone());
     let problems = reports.values().flat_map(|report| &report.problems).chain(&mute);
+    let mut own_problems = status::own_problems(&handle);
+    own_problems
+        .extend(unscoped::in_reports(&handle, &reports).as_ref().and_then(unscoped::problem));
     let ages_ms: BTreeMap<_, _> =
         reports.values().flat_map(|report| report.backup_ages_ms.clone()).collect();
     Ok(pb::NodeListResponse {
@@ -158,7 +161,7 @@ pub(crate) async fn list(
         backed_up: ages_ms.len() as u64,
         oldest_backups: oldest_backups(&handle.view(), ages_ms)?,
         nodes,
-        problems: status::merge_problems(status::own_problems(&handle), problems),
+        problems: status::merge_problems(own_problems, problems),
         observer: Some(status::observer(&handle)),
         unconverged: crate::ranges::describe(&context.api, &handle, unconverged).await,
         largest: rank_keyspaces(&context, &handle, ranking(sizes, top)).await,

@@ -243,6 +243,7 @@ pub(crate) async fn report(
         backup_ages_ms: led.iter().filter_map(backup_age).collect(),
         node: Some(pb::Node { leaders, ..own_node(handle) }),
         problems: crate::status::own_problems(handle),
+        unscoped: Some(crate::unscoped::own(&context).await?),
         lag_entries,
         calls_per_s: rates.into_iter().collect(),
         busiest_keys: busiest_keys(handle, &context.api.monitor, top),

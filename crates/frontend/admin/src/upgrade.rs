@@ -14,15 +14,37 @@ use proto::quorate::v1 as pb;
 use serde_json::json;
 
 use crate::keyspaces::{administer, administer_reading};
+use crate::unscoped;
 
 /// How long a call waits for the nodes.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+/// How long a change waits for the first version of a new cluster. Clients usually give up after five seconds.
+const FIRST_VERSION_PATIENCE: Duration = Duration::from_secs(3);
+
+/// The number of accepting keyspaces that the audit log names.
+const AUDITED_MAX: usize = 1000;
+
+/// Waits while a new cluster activates its first version, so that the first commands of a script can use all features. Returns at once if
+/// an initial member has not started.
+pub(crate) async fn wait_for_first_version(handle: &Handle) -> Result<(), Failure> {
+    let catalog = handle.view();
+    let has_started = |node: &NodeRecord| node.versions.is_some() || is_up(handle, node);
+    if catalog.version_record()?.is_initial() && catalog.node_records()?.iter().all(has_started) {
+        let is_active =
+            |catalog: &View| Ok((!catalog.version_record()?.is_initial()).then_some(()));
+        let active = handle.wait_for_catalog(is_active);
+        let _the_catalog_decides = tokio::time::timeout(FIRST_VERSION_PATIENCE, active).await;
+    }
+    Ok(())
+}
 
 pub(crate) async fn status(
     context: Rc<Context>,
     _: pb::UpgradeStatusRequest,
 ) -> Result<pb::UpgradeStatusResponse, Failure> {
     let (handle, outdated) = administer_reading(&context, None, true).await?;
+    let unscoped = unscoped::of_cluster(&context, &handle).await;
     let upgrade = Upgrade::of(&handle.view())?;
     let active = upgrade.record.active();
     Ok(pb::UpgradeStatusResponse {
@@ -35,6 +57,7 @@ pub(crate) async fn status(
         nodes: upgrade.nodes.iter().map(|node| describe(&handle, &upgrade, node)).collect(),
         outdated,
         finalized_ms: upgrade.record.finalized_ms,
+        unscoped,
     })
 }
 
@@ -69,12 +92,22 @@ fn refused(text: impl std::fmt::Display) -> Failure {
     Failure::new(Code::FailedPrecondition, format!("quorate: {text}"))
 }
 
+fn arguments(request: &pb::UpgradeFinalizeRequest) -> serde_json::Value {
+    let accepting = request.accept_unscoped_certificates.iter().take(AUDITED_MAX);
+    json!({
+        "version": request.version,
+        "accept_unscoped_certificates": Vec::from_iter(accepting.map(|name| api::audit::short(name))),
+        "refuse_other_unscoped_certificates": request.refuse_other_unscoped_certificates,
+    })
+}
+
 pub(crate) async fn finalize(
     context: Rc<Context>,
     request: pb::UpgradeFinalizeRequest,
 ) -> Result<pb::UpgradeFinalizeResponse, Failure> {
-    let (handle, caller) =
-        administer(&context, Some(json!({ "version": request.version }))).await?;
+    let (handle, caller) = administer(&context, Some(arguments(&request))).await?;
+    let accepting = request.accept_unscoped_certificates;
+    accepting.iter().try_for_each(|name| catalog::check_keyspace_name(name))?;
     let upgrade = Upgrade::of(&handle.view())?;
     let previous = upgrade.record.active();
     let version = match request.version {
@@ -85,17 +118,25 @@ pub(crate) async fn finalize(
     if upgrade.stage() == UpgradeStage::Mixed {
         return Err(refused(format_args!("{}. First {}", upgrade.text(), upgrade.remedy())));
     }
-    if version > previous {
+    if version > previous || !accepting.is_empty() {
         let down = || upgrade.nodes.iter().find(|node| !is_up(&handle, node));
-        if !upgrade.record.is_changing()
-            && let Some(down) = down()
-        {
+        let begins = version > previous && !upgrade.record.is_changing();
+        if begins && let Some(down) = down() {
             let name = down.label();
             return Err(refused(format_args!(
-                "node {name} is down, and each node must confirm the new version. Start it, or run `quorate node replace {name}`"
+                "node {name} is down, and each node must confirm the new version. Start it, or run `quorate node replace {}`",
+                text::shell::word(&name)
             )));
         }
-        handle.execute_as(Command::new(caller, UpgradeChange::propose(version).into())).await?;
+        if begins
+            && !request.refuse_other_unscoped_certificates
+            && let Some(found) = unscoped::of_cluster(&context, &handle).await
+            && let Some(objection) = unscoped::objection(&found, &accepting)
+        {
+            return Err(refused(objection));
+        }
+        let change = UpgradeChange { accepting, ..UpgradeChange::propose(version) };
+        handle.execute_as(Command::new(caller, change.into())).await?;
         let has_ended = |catalog: &View| {
             let record = catalog.version_record()?;
             Ok((record.active() >= version || !record.is_changing()).then_some(()))

@@ -56,8 +56,12 @@ impl Context {
         is_tenant
     }
 
-    /// Counts a stream, or a call that may wait for other clients, against the stream limit of its keyspace. Fails at the limit.
+    /// Counts a stream, or a call that may wait for other clients, against the stream limit of its keyspace. Fails at the limit, or if
+    /// the keyspace refuses the certificate.
     pub(crate) async fn open_stream(&self) -> Result<(), Failure> {
+        if self.admit_certificate().is_err() {
+            Box::pin(self.admit_certificate_after_catching_up()).await?;
+        }
         if !self.is_tenant().await || self.client().is_node || self.call.concerns_cluster() {
             let at_source = self.at_source().filter(|call| call.is_of_tenant());
             return at_source.map_or(Ok(()), |call| self.count_stream(call.tenant()));
@@ -82,7 +86,7 @@ impl Context {
 
     /// Reads the only request of a call, and returns it, still encoded, once the limits allow the call to run.
     ///
-    /// 1. Authenticate a new connection first, so that its memory counts for its own keyspace.
+    /// 1. Check that the keyspace accepts the certificate. Authenticate a new connection, so that its memory counts for its own keyspace.
     /// 2. Reserve memory for a large message before receiving it, so that half-received requests stay within the budget.
     /// 3. Raise the reservation if the decoded request needs much more memory than its encoding.
     /// 4. Wait for the rate limit.
@@ -93,6 +97,9 @@ impl Context {
         &self,
         messages: &mut impl Requests,
     ) -> Result<Bytes, Failure> {
+        if self.admit_certificate().is_err() {
+            Box::pin(self.admit_certificate_after_catching_up()).await?;
+        }
         let account = &self.client().account;
         if account.tenant().is_none() {
             Box::pin(self.is_tenant()).await;

@@ -27,6 +27,7 @@ use crate::monitor::Monitor;
 use crate::pool::{Pools, TenantId};
 use crate::reuse::Age;
 use crate::traces::Tracer;
+use crate::unscoped::UnscopedConnections;
 
 /// Becomes true when the node stops serving clients.
 pub type Drain = watch::Receiver<bool>;
@@ -110,6 +111,7 @@ pub struct Api {
     pub config: Arc<ApiConfig>,
     pub(crate) forwarder: Forwarder,
     pub(crate) gates: Gates,
+    pub(crate) unscoped: UnscopedConnections,
     /// `None` if tracing is off.
     pub(crate) tracer: Option<Tracer>,
     pub(crate) client_counters: RefCell<ClientCounters>,
@@ -141,6 +143,7 @@ impl Api {
             config,
             forwarder,
             gates: Gates::default(),
+            unscoped: UnscopedConnections::default(),
             client_counters: RefCell::default(),
             monitor,
             attribution,
@@ -150,7 +153,9 @@ impl Api {
             own_client,
         });
         let maintained = Rc::clone(&api);
-        tokio::task::spawn_local(async move { maintained.keyspaces.maintain().await });
+        tokio::task::spawn_local(async move {
+            tokio::join!(maintained.keyspaces.maintain(), maintained.close_refused_connections());
+        });
         api
     }
 
@@ -225,7 +230,12 @@ impl Api {
         fallback: &str,
     ) -> Result<String, Failure> {
         let domain = self.config.keyspace_domain.as_deref();
-        Ok(client.selector.select_or(domain, host, named, fallback)?.name.into_owned())
+        let name = client.selector.select_or(domain, host, named, fallback)?.name.into_owned();
+        match self.admit_certificate(client, &name) {
+            // The caller reports that, after it has waited for the catalog.
+            Err(failure) if failure.code == keyspace::Code::NotFound => Ok(name),
+            admitted => admitted.map(|()| name),
+        }
     }
 
     /// Whether this node forwards the calls for a keyspace to the source that the keyspace follows. False until the first copy has caught

@@ -90,10 +90,11 @@ impl Client {
         config: &ApiConfig,
     ) {
         let of_host = || select::of_host(host?, config.keyspace_domain.as_deref());
-        let Selector { fixed, allowed } = &mut self.selector;
+        let Selector { fixed, allowed, unscoped } = &mut self.selector;
         *fixed = fixed.take().or_else(|| Some(of_host()?.into()));
         let Some(certificate) = certificate else { return };
         *allowed = certificate.keyspaces().into();
+        *unscoped = allowed.is_empty().then(|| certificate.common_name().into());
         self.tracker.set_certificate(certificate);
         if config.auth.trusts_common_names {
             let name = certificate.common_name();

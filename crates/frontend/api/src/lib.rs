@@ -81,6 +81,7 @@ mod server;
 mod service;
 mod status;
 pub mod traces;
+mod unscoped;
 mod version;
 mod watch;
 

@@ -6,7 +6,8 @@
 //!
 //! Otherwise the call uses `default`. A header that contradicts the address is an error, because its client expects
 //! another keyspace. The client's certificate may restrict the choice. A certificate that permits `default` also permits
-//! the catalog, because both keyspaces have the same administrators.
+//! the catalog, because both keyspaces have the same administrators. A certificate that names no keyspace needs the
+//! [consent of the selected one](crate::unscoped).
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -21,8 +22,10 @@ use crate::failure::Failure;
 pub(crate) struct Selector {
     /// The keyspace that the listener or the server name selects.
     pub(crate) fixed: Option<Arc<str>>,
-    /// The keyspaces to which the certificate is restricted. Empty if it has no restriction.
+    /// The keyspaces to which the certificate is restricted. Empty if it names none, or if there is no certificate.
     pub(crate) allowed: Arc<[String]>,
+    /// The common name of a certificate that names no keyspace.
+    pub(crate) unscoped: Option<Arc<str>>,
 }
 
 /// The result of a selection.

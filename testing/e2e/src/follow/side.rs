@@ -17,7 +17,7 @@ use crate::shell::{command, json, output};
 use crate::tools::{Program, Version, etcd, quorate};
 
 const SERVER_TLS: &str = "--cert-file=@server.crt --key-file=@server.key --trusted-ca-file=@ca.crt --client-cert-auth --peer-auto-tls";
-/// The certificate of all clients. No user has this name.
+/// The common name of all clients. No user has this name.
 const CERTIFICATE: &str = "server";
 /// The [host](ports::host) of the first node of Quorate. The one before it is for [`KeyspacePort`].
 const FIRST_HOST: u8 = 2;
@@ -162,6 +162,17 @@ impl Side {
         }
     }
 
+    /// Returns the name of the files with which a client reaches the keyspace.
+    pub fn certificate(&self) -> Result<String> {
+        self.files.as_ref().context("no TLS")?.for_keyspace(CERTIFICATE, self.keyspace)
+    }
+
+    /// Returns the options with which a standby reaches the keyspace through TLS.
+    pub fn source_tls(&self) -> Result<String> {
+        let name = self.certificate()?;
+        Ok(format!("--source-cacert=@ca.crt --source-cert=@{name}.crt --source-key=@{name}.key"))
+    }
+
     pub(super) fn command(&self, line: &str) -> Result<Command> {
         self.command_at(&self.urls(), line)
     }
@@ -169,9 +180,14 @@ impl Side {
     pub(crate) fn command_at(&self, urls: &str, line: &str) -> Result<Command> {
         let mut command = command(urls, line)?;
         if let Some(files) = &self.files {
-            command.args(files.flags(&format!(
-                "--cacert=@ca.crt --cert=@{CERTIFICATE}.crt --key=@{CERTIFICATE}.key"
-            )));
+            let name = if line.contains("--keyspace") {
+                files.for_command(CERTIFICATE, line)?
+            } else {
+                self.certificate()?
+            };
+            command.args(
+                files.flags(&format!("--cacert=@ca.crt --cert=@{name}.crt --key=@{name}.key")),
+            );
         }
         Ok(command)
     }
@@ -207,7 +223,7 @@ impl Side {
     /// Returns what its clients need for TLS, if the members use that.
     pub fn connector(&self) -> Result<Option<Arc<Connector>>> {
         let Some(files) = &self.files else { return Ok(None) };
-        Ok(Some(Arc::new(Connector::new(&files.client(Some(CERTIFICATE)))?)))
+        Ok(Some(Arc::new(Connector::new(&files.client(Some(&self.certificate()?)))?)))
     }
 
     /// Connects to the keyspace at a member, and logs in if there is a user.

@@ -171,7 +171,8 @@ impl Site {
             line += &format!(" --source-keyspace={KEYSPACE}");
         }
         if self.user.is_some() {
-            line += " --source-cacert=@ca.crt --source-cert=@server.crt --source-key=@server.key --clients-use-passwords --source-user=root";
+            let tls = source.side.source_tls()?;
+            line += &format!(" {tls} --clients-use-passwords --source-user=root");
             line += &format!(
                 " --source-password-file={}",
                 self.side.cluster.file("password").display()

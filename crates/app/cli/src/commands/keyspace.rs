@@ -169,6 +169,14 @@ pub(crate) struct SettingArgs {
     /// connections continue [default for a new keyspace: none]
     #[arg(long, value_name = "N")]
     port: Option<u16>,
+    /// The URLs that `member list` shows to clients that use its port or host name, such as that of a load balancer; an empty value
+    /// shows the address of each node [default for a new keyspace: empty]
+    #[arg(long, value_name = "URL,...", value_parser = parse_client_urls, hide_short_help = true)]
+    advertise_client_urls: Option<String>,
+    /// Accept client certificates that name no keyspace. The common name of any such certificate is then a user here, even if it was
+    /// issued for another tenant [default for a new keyspace: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_short_help = true)]
+    accept_unscoped_certificates: Option<bool>,
     /// When ranges split and merge by themselves [default for a new keyspace: on-demand]
     #[arg(long, value_name = "WHEN")]
     split: Option<SplitMode>,
@@ -221,6 +229,8 @@ impl SettingArgs {
             commit_wait: self.commit_wait,
             shared_consul_node: self.shared_consul_node,
             auto_compaction: self.auto_compaction.clone(),
+            accept_unscoped_certificates: self.accept_unscoped_certificates,
+            advertise_client_urls: self.advertise_client_urls.clone(),
         }
     }
 }
@@ -233,6 +243,14 @@ impl CreateArgs {
         copy_of: Option<String>,
     ) -> Result<pb::KeyspaceCreateRequest> {
         let DesignArgs { settings, root_password, split_at, rules } = &self.design;
+        // An empty variable counts as unset. An empty option comes from a script that has lost its password.
+        if root_password.as_deref() == Some("")
+            && std::env::var_os(ROOT_PASSWORD_VARIABLE).is_none_or(|own| !own.is_empty())
+        {
+            return Err(Exit::bad_args(
+                "--root-password is empty: give a password, or leave the option out",
+            ));
+        }
         let root_password = root_password.clone().unwrap_or_default();
         let rules = rules.apply(client, copy_of.as_deref()).await?;
         let copy_of = copy_of.unwrap_or_default();
@@ -637,6 +655,7 @@ pub(super) fn parse_boundary(text: &str) -> std::result::Result<bytes::Bytes, St
     let mut key = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
         let escape = part.strip_prefix('x').and_then(|rest| rest.split_at_checked(2));
+        let escape = escape.filter(|(digits, _)| digits.bytes().all(|one| one.is_ascii_hexdigit()));
         let byte =
             escape.and_then(|(digits, rest)| Some((u8::from_str_radix(digits, 16).ok()?, rest)));
         let (byte, rest) = byte.ok_or("a backslash must begin a byte such as \\x2c")?;
@@ -644,6 +663,15 @@ pub(super) fn parse_boundary(text: &str) -> std::result::Result<bytes::Bytes, St
         key.extend_from_slice(rest.as_bytes());
     }
     Ok(key.into())
+}
+
+/// Parses the name of a keyspace in a list, which may have spaces after its commas.
+pub(super) fn parse_name(text: &str) -> std::result::Result<String, keyspace::Error> {
+    catalog::check_keyspace_name(text.trim()).map(|()| text.trim().to_owned())
+}
+
+fn parse_client_urls(text: &str) -> std::result::Result<String, catalog::ClientUrlsError> {
+    catalog::parse_client_urls(text).map(|urls| urls.join(","))
 }
 
 /// Parses a size. `none` is 0.
@@ -684,6 +712,10 @@ mod tests {
     #[test]
     fn boundaries_can_have_any_byte() {
         assert_eq!(parse_boundary(r"a\x2cb\xff\x5cx").unwrap(), b"a,b\xff\\x"[..]);
-        assert!([r"a\", r"\n", r"\x2", r"\xä0"].iter().all(|text| parse_boundary(text).is_err()));
+        assert!(
+            [r"a\", r"\n", r"\x2", r"\x+2", r"\xä0"]
+                .iter()
+                .all(|text| parse_boundary(text).is_err())
+        );
     }
 }

@@ -1,6 +1,8 @@
 //! `quorate upgrade`: shows and finalizes an upgrade.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::time::Duration;
 
 use proto::quorate::v1 as pb;
 
@@ -26,8 +28,20 @@ pub(crate) enum UpgradeCommand {
     /// Activate the newest cluster version that all nodes support. No node can return to the previous release then
     #[command(after_help = "\
 All nodes must be up. Finalize standby clusters before their source. If this command is interrupted, the
-finalization continues.")]
-    Finalize(Confirmation),
+finalization continues.
+
+From cluster version 2 on, a certificate that names no keyspace reaches only default, and the keyspaces that
+accept it. `quorate upgrade status` lists the clients that this concerns.")]
+    Finalize {
+        /// The keyspaces that go on accepting certificates which name no keyspace. Their clients notice nothing
+        #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = super::keyspace::parse_name)]
+        accept_unscoped_certificates: Vec<String>,
+        /// Finalize although clients of other keyspaces have used such certificates. They lose their access
+        #[arg(long)]
+        refuse_other_unscoped_certificates: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
     /// Cancel a finalization that a node has not confirmed yet, so that the nodes can return to the previous release
     Cancel,
 }
@@ -40,17 +54,27 @@ impl UpgradeCommand {
     pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
         let (text, object) = match self {
             Self::Status => status(&cluster.client.upgrade_status().await?),
-            Self::Finalize(confirmation) => {
-                let pb::UpgradeStatusResponse { stage, next_version, .. } =
+            Self::Finalize {
+                accept_unscoped_certificates,
+                refuse_other_unscoped_certificates,
+                confirmation,
+            } => {
+                let pb::UpgradeStatusResponse { stage, next_version, unscoped, .. } =
                     cluster.client.upgrade_status().await?;
                 if stage == "unfinalized" {
+                    let clients = unscoped.as_ref().map(unscoped_text).unwrap_or_default();
                     confirmation.ask(&format!(
-                        "With cluster version {next_version}, no node can return to the previous release. Standby clusters must have it first"
+                        "{clients}With cluster version {next_version}, no node can return to the previous release. Standby clusters must have it first"
                     ))?;
                 }
-                finalized(
-                    waiting("finalizing", cluster.client.upgrade_finalize(next_version)).await?,
-                )
+                let request = pb::UpgradeFinalizeRequest {
+                    version: next_version,
+                    accept_unscoped_certificates,
+                    refuse_other_unscoped_certificates,
+                };
+                let response =
+                    waiting("finalizing", cluster.client.upgrade_finalize_with(&request));
+                finalized(response.await?, &request.accept_unscoped_certificates)
             }
             Self::Cancel => {
                 cancelled(waiting("cancelling", cluster.client.upgrade_cancel()).await?)
@@ -99,6 +123,63 @@ fn list(changes: &[String]) -> String {
     changes.iter().map(|change| format!("  - {change}\n")).collect()
 }
 
+/// Paragraphs about the clients that cluster version 2 would refuse.
+fn unscoped_text(found: &pb::UnscopedClients) -> String {
+    let time = |seconds| text::exact_duration(Duration::from_secs(seconds));
+    let observed = time(found.observed_s);
+    let mut out = String::new();
+    if found.clients.is_empty() {
+        let _ = writeln!(
+            out,
+            "In the last {observed}, no client has used another keyspace than default with a certificate that names no keyspace."
+        );
+    } else {
+        out += "The certificates of these clients name no keyspace, so cluster version 2 would refuse them:\n\n";
+        let row = |client: &pb::UnscopedClient| {
+            let name =
+                if client.name.is_empty() { "-".into() } else { ::text::printable(&client.name) };
+            vec![client.keyspace.clone(), name, client.address.clone(), time(client.idle_s)]
+        };
+        let headings = ["KEYSPACE", "COMMON NAME", "LAST ADDRESS", "IDLE"];
+        out += &text::columns(&headings, found.clients.iter().map(row).collect());
+        let names =
+            BTreeSet::from_iter(found.clients.iter().map(|one| ::text::shell::word(&one.keyspace)));
+        let _ = writeln!(
+            out,
+            "\nThey keep their access with `quorate upgrade finalize --accept-unscoped-certificates={}`.\nThe nodes have watched \
+             for {observed}.",
+            Vec::from_iter(names).join(",")
+        );
+    }
+    out += "A node forgets such clients when it restarts, so think of those that connect rarely.\n";
+    if found.has_more_keyspaces {
+        out += "Further keyspaces have such clients, which are not listed.\n";
+    }
+    if !found.unknown_nodes.is_empty() {
+        let nodes = found.unknown_nodes.join(", ");
+        let _ = writeln!(
+            out,
+            "The clients of these nodes are unknown, because they are down or not upgraded: {nodes}"
+        );
+    }
+    out + "\n"
+}
+
+fn unscoped_object(found: &pb::UnscopedClients) -> Object {
+    let client = |client: &pb::UnscopedClient| {
+        Object::default()
+            .with("keyspace", client.keyspace.as_str())
+            .with("name", client.name.as_str())
+            .with("address", client.address.as_str())
+            .with("idle_s", client.idle_s)
+    };
+    Object::default()
+        .with("clients", json::list(found.clients.iter().map(client)))
+        .with("has_more_keyspaces", found.has_more_keyspaces)
+        .with("observed_s", found.observed_s)
+        .with("unknown_nodes", json::list(found.unknown_nodes.clone()))
+}
+
 fn status(status: &pb::UpgradeStatusResponse) -> (String, Object) {
     let mut text = format!("Cluster version: {}\n\n", status.active_version);
     let headings = ["NODE", "STATE", "RELEASE", "SUPPORTS", "DATA NEEDS"];
@@ -118,6 +199,9 @@ fn status(status: &pb::UpgradeStatusResponse) -> (String, Object) {
     }
     if !status.changes.is_empty() {
         let _ = write!(text, "\nVersion {} adds:\n{}", status.next_version, list(&status.changes));
+    }
+    if let Some(found) = &status.unscoped {
+        let _ = writeln!(text, "\n{}", unscoped_text(found).trim_end());
     }
     if let Some(pb::Outdated { node, age_s }) = &status.outdated {
         let _ = writeln!(text, "\nThe catalog has no quorum. {node} has known this {age_s} s ago.");
@@ -141,15 +225,18 @@ fn status(status: &pb::UpgradeStatusResponse) -> (String, Object) {
         .with("changes", json::list(status.changes.clone()))
         .with("finalized_ms", status.finalized_ms)
         .with("previous_release_restores_until_ms", previous_until_ms(status.finalized_ms))
+        .with_nonzero("unscoped", status.unscoped.as_ref().map(unscoped_object))
         .with("is_outdated", status.outdated.is_some())
         .with("nodes", json::list(status.nodes.iter().map(node)));
     (text, object)
 }
 
-fn finalized(response: pb::UpgradeFinalizeResponse) -> (String, Object) {
+fn finalized(response: pb::UpgradeFinalizeResponse, accepting: &[String]) -> (String, Object) {
     let pb::UpgradeFinalizeResponse { previous_version, active_version, changes, finalized_ms } =
         response;
-    let text = if previous_version == active_version {
+    let mut text = if previous_version == active_version && !accepting.is_empty() {
+        format!("Cluster version {active_version} is already active.\n")
+    } else if previous_version == active_version {
         format!(
             "Nothing has changed: cluster version {active_version} is the newest that the nodes support.\n"
         )
@@ -161,6 +248,11 @@ fn finalized(response: pb::UpgradeFinalizeResponse) -> (String, Object) {
             format_time(previous_until_ms(finalized_ms))
         )
     };
+    if !accepting.is_empty() {
+        let names = accepting.join(", ");
+        let _ =
+            writeln!(text, "These keyspaces accept certificates that name no keyspace: {names}");
+    }
     let object = Object::default()
         .with("previous_version", u64::from(previous_version))
         .with("active_version", u64::from(active_version))

@@ -165,6 +165,12 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with("publish_dns", keyspace.settings().publish_dns())
         .with("check_networks", keyspace.settings().check_networks())
         .with("shared_consul_node", keyspace.settings().shared_consul_node())
+        .with(
+            "accept_unscoped_certificates",
+            keyspace.name == catalog::DEFAULT_KEYSPACE
+                || keyspace.settings().accept_unscoped_certificates(),
+        )
+        .with("advertise_client_urls", keyspace.settings().advertise_client_urls())
         .with("leader", json::id(keyspace.leader))
         .with("voters", json::ids(&keyspace.voters))
         .with("learners", json::ids(&keyspace.learners))
@@ -262,6 +268,16 @@ impl Show for KeyspaceDetails {
             ("clients", effect(keyspace)),
             ("limit", unless_zero(keyspace.settings().rate_limit(), " calls/s at each replica")),
             ("port", unless_zero(keyspace.settings().port(), "")),
+            ("urls", keyspace.settings().advertise_client_urls().to_owned()),
+            (
+                "accepts",
+                if keyspace.settings().accept_unscoped_certificates() {
+                    "certificates that name no keyspace"
+                } else {
+                    ""
+                }
+                .to_owned(),
+            ),
             (
                 "times",
                 if keyspace.settings().commit_wait() { "commit-wait" } else { "" }.to_owned(),

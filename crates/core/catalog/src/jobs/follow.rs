@@ -70,6 +70,15 @@ fn running(editor: &Editor<'_, '_>, id: u64) -> Result<(Job, FollowJob), Error> 
     if job.state() == JobState::Running { Ok((job, follow)) } else { Err(Error::JobHasEnded) }
 }
 
+/// Drops the settings of the source that this cluster cannot store, because the source has a later cluster version.
+fn keep_storable(txn: &Transaction<'_>, record: &mut Follow) -> Result<(), Error> {
+    let active = txn.version_record()?.active();
+    if let Some(settings) = &mut record.source_settings {
+        **settings = crate::keyspace_settings::storable(std::mem::take(&mut **settings), active);
+    }
+    Ok(())
+}
+
 fn save(
     editor: &mut Editor<'_, '_>,
     mut job: Job,
@@ -77,6 +86,7 @@ fn save(
     step: JobStep,
 ) -> Result<(), Error> {
     let record = &mut follow.record;
+    keep_storable(editor.txn, record)?;
     if record.stage() < Stage::Promoted {
         let since_s = record.behind_since_s.unwrap_or(editor.facts.unix_time_s);
         record.behind_since_s = (!record.trouble.is_empty()).then_some(since_s);
@@ -255,6 +265,7 @@ pub(super) fn change(
     let identity = record.identity;
     let settings = record.source_settings.clone();
     record.apply(change)?;
+    keep_storable(editor.txn, record)?;
     if record.identity != identity || record.source_settings != settings {
         describe_again(editor.txn, keyspace.id)?;
     }

@@ -1,6 +1,6 @@
 //! The steps that raise the cluster version.
 
-use catalog::{NodeVersions, Upgrade, UpgradeAction, UpgradeChange, UpgradeStage};
+use catalog::{NodeVersions, UnscopedAccess, Upgrade, UpgradeAction, UpgradeChange, UpgradeStage};
 use cluster_version::{ClusterVersion, DirectoryVersion, Supported};
 
 use super::*;
@@ -86,7 +86,7 @@ fn a_finalization_can_be_cancelled_until_all_nodes_have_confirmed_it() {
     leader.request(UpgradeChange::propose(NEW)).unwrap();
     let open = upgrade(&leader).record;
     follow(&mut leader, 9);
-    leader.request(cancel).unwrap();
+    leader.request(cancel.clone()).unwrap();
     let cancelled = upgrade(&leader).record;
     follow(&mut leader, 9);
     let withdrawn = directory(&leader, 9);
@@ -125,8 +125,62 @@ fn a_new_cluster_takes_the_newest_version_of_all_its_initial_members() {
         }
         // With an old initial member, this is an upgrade, which only an administrator may finalize.
         THREE.repeat(2).into_iter().for_each(|node| follow(&mut leader, node));
-        assert_eq!(upgrade(&leader).record.active(), expected);
+        let record = upgrade(&leader).record;
+        assert_eq!((record.active(), record.finalized_ms), (expected, 0));
+        assert!(!record.is_changing());
     }
+}
+
+#[test]
+fn no_step_of_a_finalization_refuses_the_certificates_of_an_accepting_keyspace() {
+    use UnscopedAccess::{Accepted, Refused, Tolerated};
+    const FIRST: ClusterVersion = ClusterVersion::FIRST;
+    const SECOND: ClusterVersion = ClusterVersion::SECOND;
+    let release = |newest| Supported { oldest: FIRST, newest };
+    let access = |leader: &Leader, needed| {
+        ["default", "kept", "other"]
+            .map(|name| UnscopedAccess::of(&leader.view(), name, needed).unwrap().unwrap())
+    };
+    let mut leader = cluster(&THREE, Limits::default());
+    for newest in [FIRST, SECOND] {
+        for node in THREE {
+            publish(&mut leader, node, release(newest), DirectoryVersion::new(FIRST));
+        }
+    }
+    for name in ["kept", "other", "deleted"] {
+        leader.change(KeyspaceAction::Create, name).unwrap();
+    }
+    let propose = |names: &[&str]| UpgradeChange {
+        accepting: names.iter().map(|&name| name.to_owned()).collect(),
+        ..UpgradeChange::propose(SECOND)
+    };
+    leader.request(propose(&["other"])).unwrap();
+    leader.request(UpgradeChange::from(UpgradeAction::Cancel)).unwrap();
+    leader.request(propose(&["kept", "deleted"])).unwrap();
+    leader.change(KeyspaceAction::Delete, "deleted").unwrap();
+    assert_eq!(access(&leader, FIRST), [Accepted, Tolerated, Tolerated]);
+
+    let settings =
+        |leader: &Leader| leader.view().keyspace_named("kept").unwrap().unwrap().settings;
+    for node in THREE.repeat(2) {
+        assert_eq!(access(&leader, SECOND), [Accepted, Accepted, Refused]);
+        assert_eq!(settings(&leader).accept_unscoped_certificates, None, "version 1 lacks it");
+        let record = upgrade(&leader).record;
+        let wanted = record.wanted_directory(directory(&leader, node), release(SECOND));
+        publish(&mut leader, node, release(SECOND), wanted);
+    }
+    assert_eq!(access(&leader, FIRST), [Accepted, Accepted, Refused]);
+    assert!(settings(&leader).accept_unscoped_certificates());
+}
+
+#[test]
+fn a_new_cluster_tolerates_no_unscoped_certificate_while_an_initial_member_is_missing() {
+    let mut leader = cluster(&THREE, Limits::default());
+    let release = Supported { oldest: ClusterVersion::FIRST, newest: ClusterVersion::SECOND };
+    publish(&mut leader, LEADER, release, DirectoryVersion::default());
+    leader.change(KeyspaceAction::Create, "a").unwrap();
+    let access = UnscopedAccess::of(&leader.view(), "a", ClusterVersion::FIRST);
+    assert_eq!(access, Ok(Some(UnscopedAccess::Refused)));
 }
 
 /// The catalog is the one that a recovery has kept. It lacks the finalization that node 9 has seen.

@@ -6,6 +6,7 @@
 //! | `ledger` | the calls and bytes of each client in each minute | the node of the client | 256 clients for each minute |
 //! | `renewers` | the client that last renewed each lease | the node that serves the call | 100,000 leases |
 //! | `slow_calls` | recent slow calls, with their `phases` | both | 256 calls |
+//! | `unscoped` | the clients that cluster version 2 would refuse | the node of the client | 16 names for each keyspace |
 //!
 //! When a part is full, the keyspace with the most entries loses some. So a tenant cannot displace the entries of another one. The crate
 //! `admin` collects the parts of all nodes.
@@ -21,6 +22,7 @@ pub mod ledger;
 pub(crate) mod phases;
 pub(crate) mod renewers;
 pub(crate) mod slow_calls;
+pub mod unscoped;
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -33,6 +35,7 @@ pub(crate) use self::call::CallRecord;
 use self::connections::Connections;
 use self::renewers::Renewers;
 use self::slow_calls::SlowCalls;
+use self::unscoped::ToleratedClients;
 use crate::budget::lock;
 use crate::pool::run_blocking;
 
@@ -50,6 +53,8 @@ pub struct Attribution {
     pub renewers: Mutex<Renewers>,
     /// The last slow calls.
     pub slow_calls: Mutex<SlowCalls>,
+    /// The clients that only cluster version 1 serves. Only administrators see them.
+    pub unscoped: Mutex<ToleratedClients>,
 }
 
 impl Attribution {
@@ -59,6 +64,7 @@ impl Attribution {
             connections: Arc::new(Connections::new(retention)),
             renewers: Mutex::new(Renewers::new(retention, Instant::now())),
             slow_calls: Mutex::default(),
+            unscoped: Mutex::new(ToleratedClients::new(Instant::now())),
         }
     }
 

@@ -67,6 +67,8 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
       ['Automatic compaction', settings.auto_compaction ?? 'default'],
       ...(settings.commit_wait ? [['Commit-wait', 'on']] : []),
       ...(settings.shared_consul_node ? [['Clients of Consul', 'share one node']] : []),
+      ...(settings.accept_unscoped_certificates ? [['Certificates that name no keyspace', 'accepted']] : []),
+      ...(settings.advertise_client_urls ? [['Advertised URLs', settings.advertise_client_urls]] : []),
       ...(hosts.length > 0 ? [['Core thread', hosts.map((node) => `${coreThreadOf(first, node)} on ${node.name}`).join(', ')]] : []),
     ]} /><//>
     <${Card} title="Ranges">

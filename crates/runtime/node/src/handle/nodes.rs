@@ -92,6 +92,12 @@ impl Handle {
         self.shared.catalog.status().applied
     }
 
+    /// The cluster version that is final, as far as this node knows. After a restart, its catalog may still have an earlier one.
+    #[must_use]
+    pub fn needed_version(&self) -> cluster_version::ClusterVersion {
+        self.shared.needed_version()
+    }
+
     /// The placement of a keyspace, for a [`Search`](crate::routing::Search).
     ///
     /// # Errors

@@ -140,9 +140,10 @@ pub fn delete_standby(site: &Site, keyspace: &str) -> Result<()> {
 
 /// Lets the keyspace `copy` of the standby cluster follow a keyspace, and waits until it has caught up.
 pub fn follow(site: &Site, keyspace: &str, copy: &str) -> Result<()> {
+    let name = site.files.for_keyspace(NO_USER, keyspace)?;
     let line = format!(
-        "keyspace follow {copy} --source={} --source-keyspace={keyspace} --source-cacert=@ca.crt --source-cert=@{NO_USER}.crt \
-         --source-key=@{NO_USER}.key --source-user=root --source-password-file=@password --clients-use-passwords",
+        "keyspace follow {copy} --source={} --source-keyspace={keyspace} --source-cacert=@ca.crt --source-cert=@{name}.crt \
+         --source-key=@{name}.key --source-user=root --source-password-file=@password --clients-use-passwords",
         site.urls()
     );
     site.ensure_at(&standby_url(), &line, &[])

@@ -155,7 +155,8 @@ impl Site {
             ),
             // The services, the counters and their locks are in three ranges.
             &format!(
-                "keyspace create {APPS} --root-password=root --split-at=c,l --auto-compaction=5m --publish-dns --check-networks={OWN_ADDRESS}/32"
+                "keyspace create {APPS} --root-password=root --split-at=c,l --auto-compaction=5m --accept-unscoped-certificates \
+                 --publish-dns --check-networks={OWN_ADDRESS}/32"
             ),
             &format!("user add app:secret --keyspace={APPS}"),
             &format!("role add app --keyspace={APPS}"),
@@ -191,7 +192,8 @@ impl Site {
     /// Returns a new connection to a keyspace at a URL.
     pub fn connect_as(&self, certificate: &str, url: &str, keyspace: &str) -> Result<Connection> {
         let _entered = RUNTIME.enter();
-        let client = Client::with_tls(url, self.connector(certificate)?)?;
+        let certificate = self.files.for_keyspace(certificate, keyspace)?;
+        let client = Client::with_tls(url, self.connector(&certificate)?)?;
         Ok(Connection { client: client.with_keyspace(keyspace) })
     }
 
@@ -202,8 +204,10 @@ impl Site {
 
     /// Runs a command of `quorate` as `root`. In the line, `@` is the directory of the certificates.
     pub fn run_at(&self, urls: &str, line: &str) -> Result<String> {
-        let words =
-            self.files.flags(&format!("{line} --cacert=@ca.crt --cert=@root.crt --key=@root.key"));
+        let root = self.files.for_command("root", line)?;
+        let words = self
+            .files
+            .flags(&format!("{line} --cacert=@ca.crt --cert=@{root}.crt --key=@{root}.key"));
         printed(&mut command(urls, &words.join(" "))?)
     }
 

@@ -83,7 +83,9 @@ impl Store {
         let running = self.cluster.servers.iter().filter(|server| server.is_running());
         let endpoints =
             running.map(|server| server.settings.client_url()).collect::<Vec<_>>().join(",");
-        let tls = self.files.flags("--cacert=@ca.crt --cert=@root.crt --key=@root.key").join(" ");
+        let root = self.files.for_keyspace("root", "prod")?;
+        let tls = format!("--cacert=@ca.crt --cert=@{root}.crt --key=@{root}.key");
+        let tls = self.files.flags(&tls).join(" ");
         lines
             .split("; ")
             .try_fold(String::new(), |_, line| run(&endpoints, &format!("{line} {tls}")))

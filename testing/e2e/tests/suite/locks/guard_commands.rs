@@ -33,7 +33,7 @@ impl Shop {
         let shop = Self { files, cluster };
         wait_for("the node", TIMEOUT, || shop.run("$Q $TLS get a").ok())?;
         shop.run(
-            "$Q $TLS keyspace create shop
+            "$Q $TLS keyspace create shop --accept-unscoped-certificates
              for user in root ann bob; do $ROOT user add $user:$user; done
              $ROOT role add all; $ROOT role grant-permission all readwrite / --prefix
              $ROOT user grant-role ann all; $ROOT user grant-role root root; $ROOT auth enable

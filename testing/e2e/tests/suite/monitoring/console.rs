@@ -61,7 +61,8 @@ impl Site {
         let all_have_started =
             || site.run("default", "member list").ok().filter(|all| !all.contains("unstarted"));
         wait_for("the cluster", TIMEOUT, all_have_started)?;
-        site.run("default", "keyspace create shop bank")?;
+        // A proxy before the console has one certificate for all tenants.
+        site.run("default", "keyspace create shop bank --accept-unscoped-certificates")?;
         for name in ["shop", "bank", "default"] {
             site.run(
                 name,

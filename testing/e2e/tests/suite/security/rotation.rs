@@ -401,6 +401,7 @@ fn backups_continue_while_their_credentials_and_their_key_change() {
         let after = site.put_and_back_up("after")?;
         for (name, revision) in [("before", before), ("after", after)] {
             site.run(0, &format!("backup restore default --as={name} --rev={revision}"))?;
+            site.run(0, &format!("keyspace update {name} --accept-unscoped-certificates"))?;
             let restored = site.run(0, &format!("get k --print-value-only --keyspace={name}"))?;
             ensure!(restored == name, "{restored}");
         }

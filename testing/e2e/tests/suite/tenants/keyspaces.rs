@@ -120,7 +120,7 @@ fn a_certificate_can_be_restricted_to_keyspaces() {
             let mut command = Command::new(quorate()?.path);
             output(command.arg("cert").args(line.split(' ')).arg("--dir").arg(directory.path()))
         };
-        for line in ["ca", "node m 127.0.0.1", "client t --only-keyspaces a"] {
+        for line in ["ca", "node m localhost,127.0.0.1", "client t --only-keyspaces a"] {
             cert(line)?;
         }
         let (at, port) = (directory.path().display(), ports::free()?);

@@ -1,5 +1,6 @@
 //! Upgrades from one release to the next, and the data that earlier releases have left.
 
+mod certificates;
 mod examples;
 mod refusals;
 mod rolling;
@@ -18,6 +19,15 @@ fn old_release() -> Result<Program> {
         Some(path) => Ok(Program::for_tests(path, false)),
         None => quorate(),
     }
+}
+
+/// A release that has only cluster version 1: the binary of the baseline, or the server under test with that limit.
+fn first_release() -> Result<Program> {
+    let mut program = old_release()?;
+    if std::env::var_os("QUORATE_BASELINE_BIN").is_none() {
+        use_test_build(&mut program);
+    }
+    Ok(program.under(&["env", &format!("{}=1", cluster_version::next::PREVIOUS_VARIABLE)]))
 }
 
 /// The server under test, acting as a release with one more cluster version.

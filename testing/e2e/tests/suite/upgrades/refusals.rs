@@ -10,11 +10,12 @@ use e2e::follow::{RUNTIME, eventually, fails};
 use e2e::rpc::Client;
 use e2e::server::Program;
 use e2e::shell::{Running, TIMEOUT, command, json, run};
+use e2e::tools::quorate;
 use prost::Message as _;
 use proto::method;
 use proto::quorate::v1 as pb;
 
-use super::{NEXT, install, next_release, old_release, refuses_to_start};
+use super::{NEXT, first_release, install, next_release, old_release, refuses_to_start};
 
 fn switch(cluster: &mut Cluster, node: usize, release: &Program) -> Result<()> {
     let node = &mut cluster.servers[node];
@@ -38,6 +39,7 @@ fn finalization_needs_all_nodes_and_then_shuts_the_old_release_out() -> Result<(
     let [old, next] = [old_release()?, next_release()?];
     let mut cluster = Cluster::start(&old, 3)?;
     let all = cluster.endpoints();
+    wait_for_stage(&all, "current")?;
     ensure!(run(&all, "put k v; upgrade finalize")?.starts_with("Nothing has changed"));
 
     switch(&mut cluster, 0, &next)?;
@@ -88,9 +90,36 @@ fn finalization_needs_all_nodes_and_then_shuts_the_old_release_out() -> Result<(
 
 #[test]
 #[ignore = "ci: needs the server's binary"]
+fn a_new_cluster_begins_with_the_newest_version_of_all_its_initial_members() -> Result<()> {
+    let create = "keyspace create a --accept-unscoped-certificates";
+    let cluster = Cluster::start(&quorate()?, 3)?;
+    let all = cluster.endpoints();
+    eventually("the first command", || run(&all, create))?;
+    let status = json(run(&all, "upgrade status -w json"))?;
+    ensure!(status["active_version"] == NEXT - 1 && status["finalized_ms"] == 0, "{status}");
+    let events = run(&all, "events")?;
+    ensure!(!events.contains("version"), "{events}");
+    drop(cluster);
+
+    let first = first_release()?;
+    let mut cluster = Cluster::spawn_with(&quorate()?, 2, |settings| {
+        if settings.name == "m2" {
+            settings.program = first.clone();
+        }
+    })?;
+    cluster.wait_ready()?;
+    let newer = cluster.servers[0].settings.endpoint();
+    fails(run(&newer, create), "upgrade finalize")?;
+    ensure!(json(run(&newer, "upgrade status -w json"))?["active_version"] == 1);
+    Ok(())
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
 fn a_cancelled_finalization_opens_the_way_back() -> Result<()> {
     let [old, next] = [old_release()?, next_release()?];
     let mut cluster = Cluster::start(&old, 3)?;
+    wait_for_stage(&cluster.endpoints(), "current")?;
     (0..3).try_for_each(|node| switch(&mut cluster, node, &next))?;
     let first = cluster.servers[0].settings.endpoint();
     wait_for_stage(&first, "unfinalized")?;

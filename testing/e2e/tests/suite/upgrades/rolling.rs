@@ -37,7 +37,11 @@ fn admin(side: &Side, line: &str) -> Result<String> {
 
 /// Starts the old release, with users, a split keyspace and an encrypted backup.
 fn start_cluster(files: &Arc<Files>) -> Result<Side> {
-    let side = Side::of_release(&old_release()?, NODES, Some(files))?;
+    start_cluster_of(&old_release()?, files)
+}
+
+fn start_cluster_of(release: &Program, files: &Arc<Files>) -> Result<Side> {
+    let side = Side::of_release(release, NODES, Some(files))?;
     for line in ["user add root:root", "user grant-role root root", "auth enable"] {
         side.administer(line)?;
     }
@@ -91,7 +95,7 @@ struct Upgrade<'a> {
 
 impl<'a> Upgrade<'a> {
     fn start(sides: &'a mut Migration) -> Result<Self> {
-        let tls = "--source-cacert=@ca.crt --source-cert=@server.crt --source-key=@server.key";
+        let tls = sides.source.source_tls()?;
         let login = sides.as_root()?;
         sides.follow(&format!(
             "--source-keyspace={KEYSPACE} --clients-use-passwords {tls} {login}"
@@ -348,31 +352,74 @@ fn with_standby(steps: fn(&mut Migration) -> Result<()>) -> Result<()> {
     })
 }
 
-#[test]
-#[ignore = "night: needs the server's binary and the clients"]
-fn no_request_of_the_go_client_fails() -> Result<()> {
-    let [old, next] = [old_release()?, next_release()?];
-    let files = Arc::new(Files::new()?);
-    let mut side = start_cluster(&files)?;
+/// Runs a `mode` of the Go program during some steps, and returns its report. None of its requests may fail.
+fn with_go_client(
+    side: &mut Side,
+    files: &Files,
+    mode: &str,
+    endpoints: &str,
+    steps: impl FnOnce(&mut Side) -> Result<()>,
+) -> Result<String> {
     side.run(ROOT, "user add app:secret; user grant-role app root")?;
     let mut command = Command::new(clients()?.join("main-go"));
-    command.args(["steady", &side.endpoints.join(",")]);
-    command.args(files.flags("@ca.crt @server.crt @server.key"));
+    let name = side.certificate()?;
+    command.args([mode, endpoints]).args(files.flags(&format!("@ca.crt @{name}.crt @{name}.key")));
     let mut client = Running(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
     let mut printed = BufReader::new(client.0.stdout.take().context("a pipe")?);
     let mut report = String::new();
     printed.read_line(&mut report)?;
     ensure!(report == "running\n", "{report}");
 
-    for release in [&next, &old, &next] {
-        (0..NODES).try_for_each(|node| switch(&mut side, node, release, || {}))?;
-    }
-    finalize(&side)?;
-    (0..NODES).try_for_each(|node| switch(&mut side, node, &next, || {}))?;
+    steps(side)?;
 
     drop(client.0.stdin.take());
     printed.read_to_string(&mut report)?;
     println!("{report}");
-    ensure!(client.0.wait()?.success() && report.contains(", 0 failed"), "{}", logs(&side));
+    ensure!(client.0.wait()?.success() && report.contains(", 0 failed"), "{}", logs(side));
+    Ok(report)
+}
+
+#[test]
+#[ignore = "night: needs the server's binary and the clients"]
+fn no_request_of_the_go_client_fails() -> Result<()> {
+    let [old, next] = [old_release()?, next_release()?];
+    let files = Arc::new(Files::new()?);
+    let mut side = start_cluster(&files)?;
+    let endpoints = side.endpoints.join(",");
+    with_go_client(&mut side, &files, "steady", &endpoints, |side| {
+        for release in [&next, &old, &next] {
+            (0..NODES).try_for_each(|node| switch(side, node, release, || {}))?;
+        }
+        finalize(side)?;
+        (0..NODES).try_for_each(|node| switch(side, node, &next, || {}))
+    })
+    .map(drop)
+}
+
+#[test]
+#[ignore = "night: needs the server's binary and the clients"]
+fn a_go_client_that_syncs_its_endpoints_survives_a_rolling_restart() -> Result<()> {
+    let files = Arc::new(Files::new()?);
+    let mut side = start_cluster_of(&quorate()?, &files)?;
+    let first = side.endpoints[0].clone();
+    let report = with_go_client(&mut side, &files, "synced", &first, |side| {
+        for node in 0..NODES {
+            let other = side.connect((node + 1) % NODES, ROOT)?;
+            let mut progress = Ok(());
+            // A client that depended on this node would only wait for its return.
+            switch(side, node, &quorate()?, || {
+                progress = eventually("a read", || other.revision()).and_then(|before| {
+                    eventually("writes while the node is down", || {
+                        ensure!(other.revision()? > before + 20);
+                        Ok(())
+                    })
+                });
+            })?;
+            progress?;
+        }
+        Ok(())
+    })?;
+    let expected = format!("endpoints: https://{}\n", side.endpoints.join(",https://"));
+    ensure!(report.ends_with(&expected), "{report}");
     Ok(())
 }

@@ -1,13 +1,15 @@
 //! What the certificate of a tenant permits, through nodes with and without a replica.
 
-use std::process::Command;
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::certificates::Files;
 use e2e::cluster::Cluster;
+use e2e::ports;
 use e2e::rpc::block_on;
 use e2e::server::wait_for;
-use e2e::shell::{check, json, output, refused, run};
+use e2e::shell::{Running, check, command, json, output, refused, run};
 use e2e::tools::quorate;
 use net::Stream;
 use net::tls::Connector;
@@ -20,6 +22,8 @@ use super::SOON;
 struct Tenants {
     files: Files,
     cluster: Cluster,
+    /// The URL of Consul's API on each node.
+    consul_urls: Vec<String>,
 }
 
 impl Tenants {
@@ -27,14 +31,21 @@ impl Tenants {
         let files = Files::new()?;
         files.issue_for_keyspace("of-a", "a")?;
         files.issue_for_keyspace("of-b", "b")?;
+        let consul_url = || Ok(format!("https://127.0.0.1:{}", ports::free()?));
+        let consul_urls = (0..2).map(|_| consul_url()).collect::<Result<Vec<_>>>()?;
+        let mut unused = consul_urls.iter();
         let cluster = Cluster::spawn_with(&quorate()?, 2, |settings| {
+            settings
+                .program
+                .extra
+                .extend(unused.next().map(|url| format!("--listen-consul-urls={url}")));
             settings.tls = true;
             settings.program.extra.extend(files.flags(
                 "--cert-file=@server.crt --key-file=@server.key --trusted-ca-file=@ca.crt --client-cert-auth \
                  --peer-auto-tls --bcrypt-cost=4",
             ));
         })?;
-        let tenants = Self { files, cluster };
+        let tenants = Self { files, cluster, consul_urls };
         for url in tenants.urls() {
             wait_for("the node", SOON, || tenants.run(&url, "alice", "get k").ok())?;
         }
@@ -134,6 +145,7 @@ fn all_nodes_treat_the_common_name_alike() {
     check((|| {
         let tenants = Tenants::start()?;
         tenants.files.issue("", &[])?;
+        tenants.administer("keyspace update a --accept-unscoped-certificates")?;
         for line in [
             "user add root:secret",
             "user grant-role root root",
@@ -181,4 +193,76 @@ fn all_nodes_treat_the_common_name_alike() {
         }
         Ok(())
     })());
+}
+
+/// What the certificate of `alice` gets from the keyspace `a` on each way into a node.
+fn attempts(tenants: &Tenants) -> Vec<(String, String)> {
+    let curl = |url: String, more: &str| {
+        let flags = format!(
+            "-s -H quorate-keyspace:a --cacert @ca.crt --cert @alice.crt --key @alice.key {more} {url}"
+        );
+        (url, output(Command::new("curl").args(tenants.files.flags(&flags))))
+    };
+    let mut outcomes = Vec::new();
+    for (url, consul) in tenants.urls().iter().zip(&tenants.consul_urls) {
+        for line in ["get k", "put other v", "member list", "lock l true", "lease list"] {
+            outcomes.push((
+                format!("{line} at {url}"),
+                tenants.run(url, "alice", &format!("--keyspace a {line}")),
+            ));
+        }
+        outcomes.push(curl(format!("{url}/v3/kv/range"), r#"-d {"key":"aw=="}"#));
+        outcomes.push(curl(
+            format!("{url}/console/api/kv/range"),
+            r#"-H content-type:application/json -d {"key":"aw=="}"#,
+        ));
+        outcomes.push(curl(format!("{url}/health"), ""));
+        outcomes.push(curl(format!("{consul}/v1/kv/k?dc=a"), ""));
+        outcomes.push(curl(format!("{consul}/v1/status/leader?dc=a"), ""));
+    }
+    let text = |outcome: Result<String>| outcome.unwrap_or_else(|error| error.to_string());
+    outcomes.into_iter().map(|(way, outcome)| (way, text(outcome))).collect()
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary and curl"]
+fn a_certificate_that_names_no_keyspace_reaches_only_those_that_accept_it() -> Result<()> {
+    const REFUSAL: &str = "is not valid for keyspace a, because it names no keyspace";
+    let tenants = Tenants::start()?;
+    let urls = tenants.urls();
+    for (certificate, name) in [("of-a", "a"), ("of-b", "b")] {
+        tenants.run(&urls[0], certificate, &format!("put k secret --keyspace {name}"))?;
+    }
+    for (way, outcome) in attempts(&tenants) {
+        ensure!(outcome.contains(REFUSAL), "{way}: {outcome}");
+    }
+
+    tenants.administer("keyspace update a --accept-unscoped-certificates")?;
+    let mut watches = Vec::new();
+    for url in &urls {
+        ensure!(tenants.run(url, "alice", "get k --keyspace a")? == "k\nsecret");
+        refused(tenants.run(url, "alice", "get k --keyspace b"), "names no keyspace")?;
+        let mut watch = command(url, "watch k --rev 1 --keyspace a")?;
+        watch.args(tenants.files.flags("--cacert=@ca.crt --cert=@alice.crt --key=@alice.key"));
+        let mut watch = Running(watch.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?);
+        let mut lines = BufReader::new(watch.0.stdout.take().context("a pipe")?).lines();
+        ensure!(lines.next().context("no event")?? == "PUT");
+        watches.push((watch, lines));
+    }
+    for (way, outcome) in attempts(&tenants) {
+        ensure!(!outcome.contains("certificate"), "{way}: {outcome}");
+    }
+
+    // A copy does not inherit the privilege, and its end also ends the running calls.
+    tenants.administer("keyspace copy a copy --replicas 1")?;
+    refused(tenants.administer("get k --keyspace copy"), "names no keyspace")?;
+    tenants.administer("keyspace update a --accept-unscoped-certificates=false")?;
+    for (mut watch, _lines) in watches {
+        let status = wait_for("the end of the watch", SOON, || watch.0.try_wait().ok().flatten())?;
+        ensure!(!status.success());
+    }
+    refused(
+        tenants.administer("keyspace update default --accept-unscoped-certificates=false"),
+        "always accepts",
+    )
 }

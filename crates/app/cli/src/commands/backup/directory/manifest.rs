@@ -242,6 +242,14 @@ impl Entry {
             commit_wait: changed(wanted.commit_wait, present.commit_wait),
             shared_consul_node: changed(wanted.shared_consul_node, present.shared_consul_node),
             auto_compaction: changed(wanted.auto_compaction.clone(), present.auto_compaction),
+            accept_unscoped_certificates: changed(
+                wanted.accept_unscoped_certificates,
+                present.accept_unscoped_certificates,
+            ),
+            advertise_client_urls: changed(
+                wanted.advertise_client_urls.clone(),
+                present.advertise_client_urls,
+            ),
         };
         update.settings = changed(Some(settings), Some(pb::KeyspaceSettings::default()));
         let rules = keyspace.rules.clone().unwrap_or_default();
