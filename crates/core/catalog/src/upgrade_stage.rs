@@ -1,6 +1,6 @@
 //! How far an upgrade has come, in words. `quorate upgrade status` and the list of problems both show this.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_version::ClusterVersion;
 use keyspace::Error;
@@ -132,13 +132,18 @@ impl Upgrade {
         }
     }
 
-    /// The nodes that have started, by their releases.
-    fn by_release(&self) -> BTreeMap<&str, Vec<&NodeRecord>> {
+    /// The nodes that have started, by their releases. Builds with one name but different cluster versions count as different releases.
+    fn by_release(&self) -> BTreeMap<String, Vec<&NodeRecord>> {
+        let started = || self.nodes.iter().filter_map(|node| Some((node, node.versions.as_ref()?)));
+        let builds =
+            BTreeSet::from_iter(started().map(|(_, own)| (&own.release, own.supported().newest)));
         let mut groups = BTreeMap::<_, Vec<_>>::new();
-        for node in &self.nodes {
-            if let Some(own) = &node.versions {
-                groups.entry(own.release.as_str()).or_default().push(node);
+        for (node, own) in started() {
+            let mut name = own.release.clone();
+            if builds.iter().filter(|(release, _)| **release == name).count() > 1 {
+                name = format!("{name} with cluster version {}", own.supported().newest);
             }
+            groups.entry(name).or_default().push(node);
         }
         groups
     }

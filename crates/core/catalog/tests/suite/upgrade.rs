@@ -80,6 +80,15 @@ fn a_node_that_has_returned_to_the_old_release_cancels_the_finalization() {
 }
 
 #[test]
+fn builds_with_one_name_and_different_versions_are_mixed() {
+    let mut leader = upgraded();
+    let versions = Some(NodeVersions::new("0.6", OLD_RELEASE, DirectoryVersion::new(OLD)));
+    leader.request(Publish { node: 9, name: "m9".into(), versions, ..Publish::default() }).unwrap();
+    assert_eq!(upgrade(&leader).stage(), UpgradeStage::Mixed);
+    assert!(upgrade(&leader).text().contains("0.6 with cluster version 5 on m9;"));
+}
+
+#[test]
 fn a_finalization_can_be_cancelled_until_all_nodes_have_confirmed_it() {
     let mut leader = upgraded();
     let cancel = UpgradeChange::from(UpgradeAction::Cancel);

@@ -91,10 +91,10 @@ fn finalization_needs_all_nodes_and_then_shuts_the_old_release_out() -> Result<(
 #[test]
 #[ignore = "ci: needs the server's binary"]
 fn a_new_cluster_begins_with_the_newest_version_of_all_its_initial_members() -> Result<()> {
-    let create = "keyspace create a --accept-unscoped-certificates";
+    let needs_second = "keyspace update default --advertise-client-urls=";
     let cluster = Cluster::start(&quorate()?, 3)?;
     let all = cluster.endpoints();
-    eventually("the first command", || run(&all, create))?;
+    eventually("a setting of version 2", || run(&all, needs_second))?;
     let status = json(run(&all, "upgrade status -w json"))?;
     ensure!(status["active_version"] == NEXT - 1 && status["finalized_ms"] == 0, "{status}");
     let events = run(&all, "events")?;
@@ -109,7 +109,8 @@ fn a_new_cluster_begins_with_the_newest_version_of_all_its_initial_members() -> 
     })?;
     cluster.wait_ready()?;
     let newer = cluster.servers[0].settings.endpoint();
-    fails(run(&newer, create), "upgrade finalize")?;
+    wait_for_stage(&newer, "mixed")?;
+    fails(run(&newer, needs_second), "upgrade finalize")?;
     ensure!(json(run(&newer, "upgrade status -w json"))?["active_version"] == 1);
     Ok(())
 }

@@ -67,7 +67,6 @@ mod tests {
             ("https://10.0.0.1:2379/,http://DB.example:2380", "10.0.0.1 db.example"),
             ("::1,[::1],[fd00::a]:2379,https://[::1]:2379", "::1 ::1 fd00::a ::1"),
             ("*.etcd.example,db.example.,my_db:2379", "*.etcd.example db.example my_db"),
-            ("bücher.example", "xn--bcher-kva.example"),
         ] {
             assert_eq!(parse_hosts(text).unwrap().0.join(" "), expected);
         }
@@ -76,7 +75,7 @@ mod tests {
     #[test]
     fn what_no_client_could_match_is_refused() {
         let wrong = "10.0.0.0/8 10.0.0.256 10.0.1 010.0.0.1 a;b a..b * a.*.b DNS:db IP:10.0.0.1 m1=https://db:2380 \
-                     unix://db:2379 https://db/path root@db fe80::1%eth0 [db] 'db' -db db:99999 ,";
+                     unix://db:2379 https://db/path root@db fe80::1%eth0 [db] 'db' -db db:99999 bücher.example ,";
         for text in wrong.split(' ').chain([""]) {
             assert!(parse_hosts(text).is_err(), "{text}: {:?}", parse_hosts(text));
         }

@@ -63,7 +63,7 @@ impl Tenants {
     fn run(&self, url: &str, name: &str, line: &str) -> Result<String> {
         let flags = self
             .files
-            .flags(&format!("{line} --cacert=@ca.crt --cert=@{name}.crt --key=@{name}.key"));
+            .flags(&format!("--cacert=@ca.crt --cert=@{name}.crt --key=@{name}.key {line}"));
         run(url, &flags.join(" "))
     }
 
