@@ -28,7 +28,7 @@ const CORE: &str = "crates/core";
 const ABOVE_ALL: &[&str] = &["testing", ""];
 /// The only dependencies that point up.
 const UPWARD: &[(&str, &str)] = &[
-    // `features` has no code, and only `cargo quick` enables it (decision 0078).
+    // `features` has no code, and only `cargo quick` enables it (`docs/design/tools.md#builds`).
     ("cli", "features"),
     // This crate has only tests, so the lab's binary does not depend on it.
     ("page-tests", "browser"),

@@ -1,4 +1,4 @@
-//! Checks what the builds of a new user share, and what they leave out (decision 0078).
+//! Checks what the builds of a new user share, and what they leave out (`docs/design/tools.md#builds`).
 
 use std::collections::BTreeSet;
 

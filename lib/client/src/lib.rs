@@ -18,7 +18,7 @@
 //! gRPC adds five bytes of framing and a trailer to HTTP/2, so [`grpc`] implements it directly on `h2`. Compared
 //! with a general gRPC library, less code runs for each request. It also shows whether a failed request had already
 //! been handed to the connection. tonic's channel hides this, so more writes would have an unknown outcome
-//! (decision 0035).
+//! (`docs/design/frontends.md#the-rust-client`).
 //!
 //! [`Client`] is a handle that is cheap to clone and safe to share. It opens one HTTP/2 connection to each endpoint
 //! that it uses, and sends all requests over these connections. It needs a tokio runtime of either kind. A single

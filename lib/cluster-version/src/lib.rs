@@ -16,10 +16,15 @@ use std::fmt;
 pub struct ClusterVersion(u32);
 
 /// What each version after the first has changed, for operators. A new version adds a line here, and raises `NEWEST`.
-const CHANGES: &[(ClusterVersion, &str)] = &[(
-    ClusterVersion::SECOND,
-    "a keyspace other than `default` accepts a certificate that names no keyspace only by a setting",
-)];
+const CHANGES: &[(ClusterVersion, &str)] = &[
+    (
+        ClusterVersion::SECOND,
+        "a keyspace other than `default` accepts a certificate that names no keyspace only by a setting",
+    ),
+    (ClusterVersion::SECOND, "simple tokens of the previous release end, and their clients log in again"),
+    (ClusterVersion::SECOND, "the smallest --quota-backend-bytes of all nodes holds, whichever leads"),
+    (ClusterVersion::SECOND, "the cluster remembers the backup targets that it has left"),
+];
 
 /// The range of this release. It must include the newest version of the previous release.
 const OLDEST: ClusterVersion = ClusterVersion::FIRST;

@@ -1,7 +1,7 @@
 //! `cargo xtask release`: builds all files of a release into `target/dist`. It publishes nothing.
 //!
 //! [`Bundle`] is one program for one architecture, and `notices` lists the foreign code in it. `packaging/build` turns a bundle into a
-//! Debian package or an image. Decision 0093 has the reasons.
+//! Debian package or an image. `docs/design/tools.md#releases` has the reasons.
 
 mod bundle;
 mod notices;

@@ -20,7 +20,7 @@ struct Entry {
     title: String,
     /// The path in the repository.
     page: String,
-    /// Whether it belongs to the `README.md` of its directory, as a decision record does.
+    /// Whether it belongs to the `README.md` of its directory.
     is_nested: bool,
 }
 

@@ -18,7 +18,7 @@
 //! | *index* | the last segment of each chain, and the time up to which all keyspaces are complete |
 //!
 //! This crate does no I/O and reads no clock. Work with many steps is a [`Coroutine`], which returns each request to its driver. So a node,
-//! the command line and the simulator run the same code. `docs/internals/backups.md` has the rules B1 to B11, which the comments name.
+//! the command line and the simulator run the same code. `docs/design/backups.md` has the rules B1 to B11, which the comments name.
 //!
 //! # Sources
 //!

@@ -2,7 +2,7 @@
 //! of its root, and the key for its tokens. The node makes the calls in its own name, so they work wherever the replicas are.
 //!
 //! INVARIANT: No response has a value of the keyspace. A new password gives access to all values, so it is never set without an event.
-//! The audit log is optional, and a crash can lose its last lines. See decision 0089.
+//! The audit log is optional, and a crash can lose its last lines. See `docs/design/security.md#administrators`.
 
 use std::rc::Rc;
 

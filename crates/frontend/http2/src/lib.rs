@@ -11,7 +11,7 @@
 //! ```
 //!
 //! We wrote our own implementation for speed. A serializable get costs a member 5 to 6 microseconds with it, and 13 to
-//! 17 with the general-purpose libraries (decision 0006). They need tasks, locks, channels and header maps that a
+//! 17 with the general-purpose libraries (`docs/design/frontends.md#http2`). They need tasks, locks, channels and header maps that a
 //! server with one thread per connection can do without.
 //!
 //! # Protection against misbehaving clients

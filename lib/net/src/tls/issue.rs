@@ -108,7 +108,7 @@ impl Authority {
         self.sign(params)
     }
 
-    /// Issues the certificate of a client that may only use these keyspaces, or all of them if there is none. The
+    /// Issues the certificate of a client that may only use these keyspaces. Without any, it is unscoped. The
     /// common name may be empty.
     ///
     /// # Errors

@@ -383,7 +383,7 @@ impl Settings {
 /// What a server can speak inside TLS. HTTP/2 comes first, because gRPC needs it.
 const ALPN: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-#[expect(deprecated, reason = "ring has no post-quantum algorithms, see decision 0014")]
+#[expect(deprecated, reason = "ring has no post-quantum algorithms, see docs/design/security.md")]
 fn ring_provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }

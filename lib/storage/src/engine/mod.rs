@@ -1,7 +1,7 @@
 //! The state engine: [`LsmEngine`] stores the tables of `mvcc` in sorted, compressed, immutable files.
 //!
 //! It is the lower half of a log-structured merge tree. It has no journal, no memtable and no threads, because a member
-//! already has the first two, and its core decides when background work runs. `docs/decisions/0017-sorted-files.md`
+//! already has the first two, and its core decides when background work runs. `docs/design/storage.md#the-state-engine`
 //! compares it with libraries.
 //!
 //! ```text

@@ -131,7 +131,7 @@ impl fmt::Display for Plan {
     }
 }
 
-#[expect(deprecated, reason = "see decision 0014")]
+#[expect(deprecated, reason = "see docs/design/security.md")]
 pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

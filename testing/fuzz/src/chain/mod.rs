@@ -1,7 +1,7 @@
 //! Compares our verifier of certificates with that of OpenSSL: whatever we accept, `openssl verify` must accept, too.
 //!
 //! A search can guess neither a signature nor the nested lengths of DER. So an input is a [`sketch`] of a chain, which this module
-//! encodes and signs. We follow the rules of Go (decision 0031), and [`DIFFERENCES`] lists where those of OpenSSL are stricter.
+//! encodes and signs. We follow the rules of Go (`docs/design/security.md#certificates`), and [`DIFFERENCES`] lists where those of OpenSSL are stricter.
 
 mod samples;
 mod sketch;

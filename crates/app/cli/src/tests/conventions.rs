@@ -1,4 +1,4 @@
-//! The conventions of docs/decisions/0086-command-line.md.
+//! The conventions of docs/design/frontends.md#the-command-line.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,13 +4,14 @@ use std::path::{Path, PathBuf};
 
 use super::{built, repository};
 
-/// The files and directories that users read, or whose texts they see. Decisions and measurements describe the past.
-const PLACES: [&str; 11] = [
+/// The files and directories that users read, or whose texts they see.
+const PLACES: [&str; 12] = [
     "README.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "crates",
     "docs/concepts.md",
+    "docs/design",
     "docs/getting-started.md",
     "docs/guides",
     "docs/internals",

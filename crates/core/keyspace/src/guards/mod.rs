@@ -1,4 +1,4 @@
-//! Guarded prefixes: a write needs the current *fencing token* of a lock (decision 0070).
+//! Guarded prefixes: a write needs the current *fencing token* of a lock (`docs/design/security.md#guards`).
 //!
 //! A lock alone excludes no one. Its holder can pause, lose its lease, wake up and write:
 //!

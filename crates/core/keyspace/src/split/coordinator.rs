@@ -250,7 +250,7 @@ impl SubrequestCounts {
     }
 }
 
-/// The transactions of one sequencer. `docs/internals/split-protocol.md` has a picture of one.
+/// The transactions of one sequencer. `docs/design/splits.md` has a picture of one.
 pub struct Coordinator<C> {
     patience: Duration,
     limits: Limits,

@@ -6,7 +6,7 @@
 //!
 //! INVARIANT: A replica of a data range whose state has the revision r contains all changes of its span up to r.
 //!
-//! `docs/internals/split-protocol.md` explains the protocol with pictures, and gives the reason for each rule, such as W1. Comments and
+//! `docs/design/splits.md` explains the protocol with pictures, and gives the reason for each rule, such as W1. Comments and
 //! assertions use the same names. Read the modules in this order:
 //!
 //! | subject | modules |

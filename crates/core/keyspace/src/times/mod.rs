@@ -1,4 +1,4 @@
-//! Commit times: when each revision of a keyspace was written, in milliseconds since 1970 (decision 0064).
+//! Commit times: when each revision of a keyspace was written, in milliseconds since 1970 (`docs/design/lineage.md#commit-times`).
 //!
 //! The leader of a keyspace's first range gives a time to each entry that assigns revisions, or that changes leases, users or roles.
 //! Each replica adds it to a table in its meta rows when it applies the entry. The table has one *step* whenever the time changes:

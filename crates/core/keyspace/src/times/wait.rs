@@ -1,4 +1,4 @@
-//! Commit-wait: an option that orders the commit times of different keyspaces (Spanner, §4.1.2; decision 0071).
+//! Commit-wait: an option that orders the commit times of different keyspaces (Spanner, §4.1.2; `docs/design/lineage.md#commit-wait`).
 //!
 //! - **C1.** The leader gives an entry a time after the `latest` of its [`Interval`]. Without an interval, it refuses the write.
 //! - **C2.** No replica applies the entry before that time has passed. Clients see only applied entries.

@@ -1,4 +1,4 @@
-//! Lets a node accept writes only as fast as it can finish what they cause (decision 0081).
+//! Lets a node accept writes only as fast as it can finish what they cause (`docs/design/resources.md#backpressure`).
 //!
 //! Each [`Queue`] has a [`Lag`]. The core measures those of backups, expiries and splits, and frontends report the others. While a queue
 //! of a range lags, this node delays each write that it receives for that range, from a client or from a peer. The leader of a sequencer does

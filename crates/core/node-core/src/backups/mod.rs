@@ -1,4 +1,4 @@
-//! Connects the crate [`backup`] with the ranges of a shard. `docs/internals/backups.md` has the whole picture.
+//! Connects the crate [`backup`] with the ranges of a shard. `docs/design/backups.md` has the whole picture.
 //!
 //! | part | work |
 //! |---|---|

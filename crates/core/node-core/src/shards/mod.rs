@@ -21,7 +21,7 @@
 //! | `first` | connects the first shard with control |
 //! | `status` | what the driver reads from the first shard |
 //!
-//! A shard sees the catalog later than the first one, like a node that lags. `docs/internals/shards.md` lists the rules that order the shards.
+//! A shard sees the catalog later than the first one, like a node that lags. `docs/design/shards.md` lists the rules that order the shards.
 //!
 //! INVARIANT: The driver passes the writes of a turn to the log before it sends the messages of this turn. So the log has a
 //! cause before its effect: the creation of a keyspace precedes its first entry.

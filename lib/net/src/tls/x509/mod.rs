@@ -7,7 +7,7 @@
 //! - `signature` selects the algorithm for a signature. Libraries do the cryptography.
 //!
 //! INVARIANT: We accept no chain that etcd refuses. Where Go's rules are complex and rarely used, we refuse.
-//! `testing/e2e/src/chains` compares both. Decision 0031 explains why we do not use the verifier of rustls.
+//! `testing/e2e/src/chains` compares both. `docs/design/security.md#certificates` explains why we do not use the verifier of rustls.
 
 mod chain;
 mod crl;

@@ -51,8 +51,9 @@ impl<'a> Secure<'a> {
         let mut command = Command::new(quorate()?.path);
         command.env("ETCDCTL_ENDPOINTS", urls.join(",")).env("ETCDCTL_COMMAND_TIMEOUT", "30s");
         command.env("ETCDCTL_CACERT", self.files.path("ca.crt"));
-        command.env("ETCDCTL_CERT", self.files.path("alice.crt"));
-        command.env("ETCDCTL_KEY", self.files.path("alice.key"));
+        let alice = self.files.for_command("alice", line)?;
+        command.env("ETCDCTL_CERT", self.files.path(&format!("{alice}.crt")));
+        command.env("ETCDCTL_KEY", self.files.path(&format!("{alice}.key")));
         command.args(self.files.flags(line));
         if !line.contains("--user") {
             command.arg(ADMINISTRATOR);

@@ -5,7 +5,7 @@
 //!
 //! A connection looks up the `Counters` of its keyspace once, and its calls only increase them. A *drain* moves the counts to totals.
 //! At most [`LISTED_MAX`] keyspaces are *listed*: they have totals and a history. The others share the totals of [`UNLISTED`], so a
-//! node has a bounded number of series. The reasons are in `docs/decisions/0087-service-of-keyspaces.md`.
+//! node has a bounded number of series. The reasons are in `docs/design/frontends.md#metrics-of-keyspaces-and-clients`.
 
 mod counters;
 mod page;
