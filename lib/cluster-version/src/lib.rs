@@ -21,8 +21,14 @@ const CHANGES: &[(ClusterVersion, &str)] = &[
         ClusterVersion::SECOND,
         "a keyspace other than `default` accepts a certificate that names no keyspace only by a setting",
     ),
-    (ClusterVersion::SECOND, "simple tokens of the previous release end, and their clients log in again"),
-    (ClusterVersion::SECOND, "the smallest --quota-backend-bytes of all nodes holds, whichever leads"),
+    (
+        ClusterVersion::SECOND,
+        "simple tokens of the previous release end, and their clients log in again",
+    ),
+    (
+        ClusterVersion::SECOND,
+        "the smallest --quota-backend-bytes of all nodes holds, whichever leads",
+    ),
     (ClusterVersion::SECOND, "the cluster remembers the backup targets that it has left"),
 ];
 

@@ -827,14 +827,15 @@ pub struct KeyspaceCreateRequest {
 /// Creates a keyspace with data from a snapshot. The only response comes when it is ready.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeyspaceImportRequest {
-    /// The keyspace. Only the first message has this field. Its copy_of must be empty.
+    /// The keyspace. Only the first message has this field. Its copy_of only names a keyspace whose own encrypted backup target it gets.
     #[prost(message, optional, tag = "1")]
     pub create: ::core::option::Option<KeyspaceCreateRequest>,
     /// The next part of a state, in the format in which members send snapshots to each other. An empty part ends the state.
     /// A split keyspace has a state for its sequencer, and then one for each data range, in key order.
     #[prost(bytes = "bytes", tag = "2")]
     pub chunk: ::prost::bytes::Bytes,
-    /// Replaces a keyspace with this name that is not ready, and ends its copy or import. Only the first message has this field.
+    /// Replaces a keyspace with this name that is not ready, and ends its copy or import, or a "default" that has never had keys or
+    /// users. Only the first message has this field.
     #[prost(bool, tag = "3")]
     pub replace_incomplete: bool,
     /// Only for nodes, instead of create: the job for which this call has the state of one data range.
