@@ -30,6 +30,7 @@ const CHANGES: &[(ClusterVersion, &str)] = &[
         "the smallest --quota-backend-bytes of all nodes holds, whichever leads",
     ),
     (ClusterVersion::SECOND, "the cluster remembers the backup targets that it has left"),
+    (ClusterVersion::SECOND, "a keyspace can advertise the URLs of a load balancer"),
 ];
 
 /// The range of this release. It must include the newest version of the previous release.
