@@ -168,7 +168,7 @@ mod tests {
         let utf16 = |text: &str| {
             format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect()
         };
-        let encodings: [&dyn Fn(&str) -> Vec<u8>; 2] = [&utf8, &utf16];
+        let encodings: [fn(&str) -> Vec<u8>; 2] = [utf8, utf16];
         for encode in encodings {
             assert_eq!(parse_key(&encode(&"1f".repeat(32))), Some([0x1f; 32]));
             std::fs::write(path, encode("AWS_TOKEN=a")).unwrap();

@@ -144,7 +144,7 @@ fn only_members_with_the_same_backup_form_a_cluster() {
     let configs = configs(dir.path(), 4);
     let later = RestoredRevisions { revision: Revision(6), ..AT };
     for (config, revisions) in configs.iter().zip([AT, AT, later]) {
-        restore(config, revisions, history).unwrap();
+        restore(config, revisions, KeepsRevisions, history).unwrap();
     }
     let nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     let ids: Vec<u64> = nodes.iter().map(|node| node.handle().cluster_id()).collect();
