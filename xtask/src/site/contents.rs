@@ -20,8 +20,6 @@ struct Entry {
     title: String,
     /// The path in the repository.
     page: String,
-    /// Whether it belongs to the `README.md` of its directory.
-    is_nested: bool,
 }
 
 impl Contents {
@@ -30,15 +28,11 @@ impl Contents {
     pub(super) fn of_repository() -> Result<Self> {
         let listing = ["ls-files", "--cached", "--others", "--exclude-standard", "docs/*.md"];
         let listing = program("git", &listing).output()?;
-        let titled = |page: &str| {
-            let title = read(page)?.lines().next().unwrap_or_default().replace("# ", "");
-            Ok((page.to_owned(), title))
-        };
-        Self::new(&read(INDEX)?, &listing.lines().map(titled).collect::<Result<Vec<_>>>()?)
+        Self::new(&read(INDEX)?, &Vec::from_iter(listing.lines()))
     }
 
-    /// Takes the links in the column `page` of each table. `pages` has the path and the title of each page that must be in the site.
-    fn new(index: &str, pages: &[(String, String)]) -> Result<Self> {
+    /// Takes the links in the column `page` of each table. `pages` has the path of each page that must be in the site.
+    fn new(index: &str, pages: &[&str]) -> Result<Self> {
         let mut entries = Vec::new();
         let mut part = "";
         let mut lists_pages = false;
@@ -49,27 +43,16 @@ impl Contents {
             let cell = line.strip_prefix('|').and_then(|row| row.split('|').next()).unwrap_or("");
             lists_pages = cell.trim() == "page" || lists_pages && !cell.is_empty();
             for link in links(if lists_pages { cell } else { "" }) {
-                let entry = |page: &str, title: &str, is_nested| Entry {
-                    part: part.to_owned(),
-                    title: title.to_owned(),
-                    page: page.to_owned(),
-                    is_nested,
-                };
                 let page = resolve(INDEX, &cell[link.target]);
                 ensure!(
                     page.ends_with(".md"),
                     "{INDEX}: the first column has {page}, which is no page"
                 );
-                entries.push(entry(&page, &cell[link.text], false));
-                if let Some(directory) = page.strip_suffix("README.md") {
-                    let inside =
-                        pages.iter().filter(|(one, _)| one.starts_with(directory) && *one != page);
-                    entries.extend(inside.map(|(page, title)| entry(page, title, true)));
-                }
+                entries.push(Entry { part: part.to_owned(), title: cell[link.text].to_owned(), page });
             }
         }
         let contents = Self(entries);
-        for (page, _) in pages {
+        for page in pages {
             let count = contents.pages().filter(|listed| listed == page).count();
             ensure!(
                 count == 1,
@@ -88,13 +71,12 @@ impl Contents {
     pub(super) fn summary(&self, path: fn(&str) -> String) -> String {
         let mut summary = format!("[Quorate]({})\n", path(INDEX));
         let mut last_part = "";
-        for Entry { part, title, page, is_nested } in &self.0 {
+        for Entry { part, title, page } in &self.0 {
             if part != last_part {
                 let _infallible = writeln!(summary, "\n# {part}\n");
                 last_part = part;
             }
-            let indent = if *is_nested { "  " } else { "" };
-            let _infallible = writeln!(summary, "{indent}- [{title}]({})", path(page));
+            let _infallible = writeln!(summary, "- [{title}]({})", path(page));
         }
         summary
     }
@@ -107,23 +89,19 @@ mod tests {
     const TABLES: &str = "[intro](a.md)\n## One\n| page | x |\n| [A](a.md) | see [b](b.md) |\n\
         ### Two\n| page | x |\n| [Notes](notes/README.md) | x |\n\n| other |\n| [b](b.md) |\n";
 
-    fn pages(paths: &[&str]) -> Vec<(String, String)> {
-        paths.iter().map(|path| (format!("docs/{path}"), "Title".to_owned())).collect()
-    }
-
     #[test]
     fn the_summary_follows_the_tables() {
-        let pages = pages(&["README.md", "a.md", "notes/1.md", "notes/README.md"]);
+        let pages = ["docs/README.md", "docs/a.md", "docs/notes/README.md"];
         assert_eq!(
             Contents::new(TABLES, &pages).unwrap().summary(str::to_owned),
             "[Quorate](docs/README.md)\n\n# One\n\n- [A](docs/a.md)\n\n# Two\n\n\
-             - [Notes](docs/notes/README.md)\n  - [Title](docs/notes/1.md)\n"
+             - [Notes](docs/notes/README.md)\n"
         );
     }
 
     #[test]
     fn a_page_that_is_missing_or_repeated_is_an_error() {
-        assert!(Contents::new(TABLES, &pages(&["b.md"])).is_err());
-        assert!(Contents::new(&TABLES.repeat(2), &pages(&["a.md"])).is_err());
+        assert!(Contents::new(TABLES, &["docs/b.md"]).is_err());
+        assert!(Contents::new(&TABLES.repeat(2), &["docs/a.md"]).is_err());
     }
 }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use keyspace::{Error, Request as EtcdRequest};
+use keyspace::{Code, Error, Request as EtcdRequest};
 
 use crate::api::Api;
 use crate::call::{Call, CallHead, Method, StateCall};
@@ -92,6 +92,14 @@ fn without_secrets(call: Call, mut failure: Failure) -> Failure {
     failure
 }
 
+/// etcd sends the errors of locks and elections without a code.
+fn of_service(call: Call, failure: Failure) -> Failure {
+    match call {
+        Call::Lock | Call::Campaign | Call::Observe => Failure { code: Code::Unknown, ..failure },
+        _ => failure,
+    }
+}
+
 /// Runs a call with one request and one response.
 async fn run_unary(
     context: &Rc<Context>,
@@ -149,7 +157,7 @@ async fn run_waiting(
     };
     tokio::select! {
         biased;
-        refusal = Box::pin(context.revoked()) => Err(refusal.after_other_steps()),
+        refusal = Box::pin(context.revoked()) => Err(of_service(context.call, refusal).after_other_steps()),
         outcome = running => outcome,
         () = &mut stop => Err(context.stopped()),
     }

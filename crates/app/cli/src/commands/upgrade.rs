@@ -34,7 +34,7 @@ From cluster version 2 on, a certificate that names no keyspace reaches only def
 accept it. `quorate upgrade status` lists the clients that this concerns.")]
     Finalize {
         /// The keyspaces that go on accepting certificates which name no keyspace. Their clients notice nothing
-        #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = super::keyspace::parse_name)]
+        #[arg(long = "accept-unscoped-certificates-in", value_name = "NAME,...", value_delimiter = ',', value_parser = super::keyspace::parse_name)]
         accept_unscoped_certificates: Vec<String>,
         /// Finalize although clients of other keyspaces have used such certificates. They lose their access
         #[arg(long)]
@@ -146,7 +146,7 @@ fn unscoped_text(found: &pb::UnscopedClients) -> String {
             BTreeSet::from_iter(found.clients.iter().map(|one| ::text::shell::word(&one.keyspace)));
         let _ = writeln!(
             out,
-            "\nThey keep their access with `quorate upgrade finalize --accept-unscoped-certificates={}`.\nThe nodes have watched \
+            "\nThey keep their access with `quorate upgrade finalize --accept-unscoped-certificates-in={}`.\nThe nodes have watched \
              for {observed}.",
             Vec::from_iter(names).join(",")
         );

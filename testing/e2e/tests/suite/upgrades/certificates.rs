@@ -61,14 +61,14 @@ fn a_finalization_lists_the_affected_clients_and_locks_no_accepted_one_out() -> 
     let url = side.cluster.servers[0].settings.client_url();
     let advice = Advice::wait_with(&url, &tls, "upgrade", "use them in kept, locked")?;
     let status = side.administer(advice.command("upgrade status")?)?;
-    ensure!(status.contains("--accept-unscoped-certificates=kept,locked`"), "{status}");
+    ensure!(status.contains("--accept-unscoped-certificates-in=kept,locked`"), "{status}");
     ensure!(status.contains("alice") && !status.contains("unused"), "{status}");
 
-    let finalize = "upgrade finalize --yes --accept-unscoped-certificates=kept";
+    let finalize = "upgrade finalize --yes --accept-unscoped-certificates-in=kept";
     eventually("the refusal", || fails(side.administer(finalize), "clients of locked would lose"))?;
     let finalize = format!("{finalize} --refuse-other-unscoped-certificates");
     fails(
-        side.administer(&format!("{finalize} --accept-unscoped-certificates=typo")),
+        side.administer(&format!("{finalize} --accept-unscoped-certificates-in=typo")),
         "typo does not exist",
     )?;
     let is_over = AtomicBool::new(false);
@@ -112,7 +112,7 @@ fn a_cancelled_finalization_leaves_no_setting_and_the_way_back_open() -> Result<
     std::fs::create_dir(&obstacle)?;
     std::thread::scope(|scope| {
         let finalization = scope
-            .spawn(|| side.administer("upgrade finalize --yes --accept-unscoped-certificates=a"));
+            .spawn(|| side.administer("upgrade finalize --yes --accept-unscoped-certificates-in=a"));
         eventually("the cancellation", || {
             let printed = side.administer("upgrade cancel")?;
             ensure!(printed.contains("is cancelled"), "{printed}");
