@@ -48,7 +48,11 @@ impl Contents {
                     page.ends_with(".md"),
                     "{INDEX}: the first column has {page}, which is no page"
                 );
-                entries.push(Entry { part: part.to_owned(), title: cell[link.text].to_owned(), page });
+                entries.push(Entry {
+                    part: part.to_owned(),
+                    title: cell[link.text].to_owned(),
+                    page,
+                });
             }
         }
         let contents = Self(entries);

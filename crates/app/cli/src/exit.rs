@@ -139,7 +139,7 @@ fn with_advice(error: &client::Error) -> String {
             ". The member has closed the connection. If it has refused your certificate, its log has the reason"
         }
         client::Error::Unavailable { last: Failure::NotSent(_), .. } => {
-            ". Check that a member runs at this address, or pass another address with --endpoints"
+            ". Check that a member runs at this address, or pass another address with --endpoints. A member that still waits says why in its log"
         }
         client::Error::Unknown(_) => {
             ". The change may have been applied, or may still be applied: read the current state \

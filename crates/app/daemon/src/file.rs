@@ -161,6 +161,10 @@ pub(crate) fn read(text: &str) -> Result<(Vec<Setting>, Vec<String>), String> {
     Ok((reader.settings.into_iter().map(|(_, setting)| setting).collect(), warnings))
 }
 
+fn is_of_etcd(arg: &clap::Arg) -> bool {
+    arg.get_env().is_some_and(|name| name.as_encoded_bytes().starts_with(b"ETCD_"))
+}
+
 /// A key that names no option.
 struct Unknown<'a> {
     section: &'a str,
@@ -186,6 +190,10 @@ impl<'a> Reader<'a> {
         for (key, value) in self.entries(mapping) {
             let path = full_key(section, &key);
             if value.is_null() {
+                // A template has left the value out. For our own options, that is an empty value, which each judges itself.
+                if let Some(own) = self.option(section, &key).filter(|arg| !is_of_etcd(arg)) {
+                    self.add(path, own, &Yaml::String(String::new()))?;
+                }
                 continue;
             }
             if let Some((name, _)) = SECTIONS.iter().find(|(name, _)| *name == path) {
@@ -231,10 +239,8 @@ impl<'a> Reader<'a> {
         let value = plain(value)
             .ok_or_else(|| format!("{path}: expected a plain value or a list of them"))?;
         // In the file of etcd, an empty text means the default. Our own options decide for themselves.
-        let is_of_etcd =
-            arg.get_env().is_some_and(|name| name.as_encoded_bytes().starts_with(b"ETCD_"));
         let option = arg.get_long().unwrap_or_default().to_owned();
-        if value.is_empty() && is_of_etcd && !IDENTIFYING.contains(&option.as_str()) {
+        if value.is_empty() && is_of_etcd(arg) && !IDENTIFYING.contains(&option.as_str()) {
             return Ok(());
         }
         let setting = Setting { option, value: normalize(arg, value) };
@@ -415,6 +421,14 @@ discovery-config:
     endpoints: [http://a:1, http://b:1]
     dial-timeout: 5000000000
 ";
+
+    #[test]
+    fn a_blank_value_is_an_empty_one() {
+        for key in ["root-password-file", "cert-file"] {
+            let [blank, empty] = ["", "''"].map(|value| super::read(&format!("{key}: {value}\n")));
+            assert_eq!(blank, empty, "{key}");
+        }
+    }
 
     #[test]
     fn a_file_has_the_same_settings_as_the_options() {

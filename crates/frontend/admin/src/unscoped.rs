@@ -112,7 +112,7 @@ pub(crate) fn objection(found: &pb::UnscopedClients, accepting: &[String]) -> Op
     };
     Some(format!(
         "{cause}, because their certificates name no keyspace: see `quorate upgrade status`. Name the keyspaces that accept such \
-         certificates with --accept-unscoped-certificates, or add --refuse-other-unscoped-certificates"
+         certificates with --accept-unscoped-certificates-in, or add --refuse-other-unscoped-certificates"
     ))
 }
 

@@ -107,7 +107,12 @@ pub(crate) async fn finalize(
 ) -> Result<pb::UpgradeFinalizeResponse, Failure> {
     let (handle, caller) = administer(&context, Some(arguments(&request))).await?;
     let accepting = request.accept_unscoped_certificates;
-    accepting.iter().try_for_each(|name| catalog::check_keyspace_name(name))?;
+    for name in &accepting {
+        catalog::check_keyspace_name(name)?;
+        if handle.view().keyspace_named(name)?.is_none() {
+            return Err(refused(format_args!("keyspace {name} does not exist")));
+        }
+    }
     let upgrade = Upgrade::of(&handle.view())?;
     let previous = upgrade.record.active();
     let version = match request.version {

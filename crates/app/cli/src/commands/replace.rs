@@ -94,7 +94,8 @@ impl ReplaceArgs {
             exchange(client, &members, Some(old.id), urls, self.no_wait).await?;
         let id = added.member.as_ref().map_or(0, |member| member.id);
         eprintln!(
-            "Added member {id:x} as a learner. Start it with an empty data directory and these settings:"
+            "Added member {id:x} as a learner. Start it with an empty data directory and these settings. In a configuration file, ETCD_INITIAL_CLUSTER \
+             is `initial-cluster`, and so on:"
         );
         let locality = node.map(|node| node.locality.join(",")).unwrap_or_default();
         let mut text = start_hint(&name, &added);

@@ -111,8 +111,9 @@ fn a_cancelled_finalization_leaves_no_setting_and_the_way_back_open() -> Result<
     let obstacle = side.cluster.servers[0].settings.data_dir.join("identity.new");
     std::fs::create_dir(&obstacle)?;
     std::thread::scope(|scope| {
-        let finalization = scope
-            .spawn(|| side.administer("upgrade finalize --yes --accept-unscoped-certificates-in=a"));
+        let finalization = scope.spawn(|| {
+            side.administer("upgrade finalize --yes --accept-unscoped-certificates-in=a")
+        });
         eventually("the cancellation", || {
             let printed = side.administer("upgrade cancel")?;
             ensure!(printed.contains("is cancelled"), "{printed}");

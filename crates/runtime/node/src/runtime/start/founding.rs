@@ -35,8 +35,8 @@ pub(super) fn awaits_init(config: &Config) -> Result<bool, StartError> {
 /// What a node that [`awaits_init`] tells its operator.
 pub(super) fn advice(config: &Config) -> String {
     format!(
-        "the data directory is empty. If this node had data, mount its volume and restart it, or run `quorate node repair`. To join a \
-         cluster, add --join. {}",
+        "the data directory is empty. If this node had data, mount its volume and restart it, or run `quorate node repair` with its \
+         settings. To join a cluster, add --join. {}",
         how_to_init(config)
     )
 }
