@@ -1,7 +1,7 @@
 //! Which environment variable sets an option, and which ones are mistakes.
 //!
 //! Each variable of etcd or etcdctl also exists with the prefix `QUORATE_`, and that one has priority. Like etcd, Quorate treats an empty
-//! variable as not set, because templates for containers often set all variables.
+//! variable as not set, because templates for containers often set all variables. Those in [`NEVER_EMPTY`] are refused instead.
 //!
 //! An unknown `QUORATE_` variable is refused only if it resembles one that the command reads, because scripts and Kubernetes also use
 //! this prefix. An unknown `ETCD_` variable is only a warning, as in etcd: the scripts around etcd use many that resemble its own.
@@ -25,6 +25,17 @@ const ESSENTIAL_FOR_ETCDCTL: [&str; 3] =
 
 /// The first password of a new keyspace. A node does not read it, because its environment is no place for a password.
 const ROOT_PASSWORD: &str = "QUORATE_ROOT_PASSWORD";
+
+/// Without these, a command would use another keyspace, or a store would be open. An empty one comes from a shell variable that is not set.
+const NEVER_EMPTY: [&str; 3] = ["QUORATE_KEYSPACE", ROOT_PASSWORD, "QUORATE_ROOT_PASSWORD_FILE"];
+
+/// Other names that people give to those variables, and that do not resemble them in their spelling.
+const MISTAKEN: [(&str, &str); 4] = [
+    ("ETCDCTL_KEYSPACE", "QUORATE_KEYSPACE"),
+    ("ETCD_ROOT_PASSWORD_FILE", "QUORATE_ROOT_PASSWORD_FILE"),
+    ("QUORATE_PASSWORD_FILE", "QUORATE_ROOT_PASSWORD_FILE"),
+    ("QUORATE_ROOT_PW_FILE", "QUORATE_ROOT_PASSWORD_FILE"),
+];
 
 /// Our name for a variable of etcd or etcdctl: `QUORATE_DATA_DIR` for `ETCD_DATA_DIR`. `None` for other variables.
 #[must_use]
@@ -168,6 +179,12 @@ impl Variables {
     /// # Errors
     /// A message about the first variable that was meant for this command, and that it would drop.
     pub fn check(&self, of_program: &Self) -> Result<(), String> {
+        let is_empty = |name: &&str| std::env::var_os(name).is_some_and(|value| value.is_empty());
+        if let Some(name) =
+            NEVER_EMPTY.into_iter().filter(is_empty).find(|&name| self.names.contains(name))
+        {
+            return Err(format!("{name} is empty: give it a value, or unset it"));
+        }
         match environment().find_map(|(name, value)| self.mistake(of_program, &name, &value)) {
             Some(mistake) => Err(mistake),
             None => Ok(()),
@@ -181,6 +198,11 @@ impl Variables {
         }
         if ESSENTIAL_FOR_ETCDCTL.contains(&name) && self.names.contains("ETCDCTL_ENDPOINTS") {
             return Some(format!("{name} is set, but Quorate does not support it: unset it"));
+        }
+        let is_meant =
+            |(other, meant): &(&str, &str)| *other == name && self.names.contains(*meant);
+        if let Some((_, meant)) = MISTAKEN.into_iter().find(is_meant) {
+            return Some(format!("there is no variable {name}: rename it to {meant}, or unset it"));
         }
         let capitals = name.to_uppercase();
         let rest = capitals.strip_prefix(OWN)?;

@@ -243,9 +243,8 @@ impl CreateArgs {
         copy_of: Option<String>,
     ) -> Result<pb::KeyspaceCreateRequest> {
         let DesignArgs { settings, root_password, split_at, rules } = &self.design;
-        // An empty variable counts as unset. An empty option comes from a script that has lost its password.
+        // An empty option comes from a script that has lost its password.
         if root_password.as_deref() == Some("")
-            && std::env::var_os(ROOT_PASSWORD_VARIABLE).is_none_or(|own| !own.is_empty())
         {
             return Err(Exit::bad_args(
                 "--root-password is empty: give a password, or leave the option out",

@@ -45,6 +45,10 @@ fn only_a_variable_that_was_meant_for_a_command_stops_it() -> Result<()> {
     )?;
     refused(node(&[("QUORATE_ROOT_PASSWORD", "secret")]), "use --root-password-file")?;
     refused(client(&[("QUORATE_KEY_SPACE", "shop")]), "rename it to QUORATE_KEYSPACE")?;
+    refused(client(&[("ETCDCTL_KEYSPACE", "shop")]), "rename it to QUORATE_KEYSPACE")?;
+    refused(client(&[("QUORATE_KEYSPACE", "")]), "QUORATE_KEYSPACE is empty")?;
+    refused(node(&[("ETCD_ROOT_PASSWORD_FILE", "pw")]), "rename it to QUORATE_ROOT_PASSWORD_FILE")?;
+    refused(node(&[("QUORATE_ROOT_PASSWORD_FILE", "")]), "is empty")?;
     refused(client(&[("QUORATE_ENDPOINT", "h:1")]), "rename it to QUORATE_ENDPOINTS")?;
     refused(client(&[("ETCDCTL_DISCOVERY_SRV", "example")]), "does not support it")?;
 
