@@ -84,6 +84,9 @@ pub struct BackupTarget {
     /// The locations that it has replaced in the first cluster version, the latest first. Their archives hold the earlier moments.
     #[prost(message, repeated, tag = "6")]
     pub former: Vec<Location>,
+    /// The names of the last deleted keyspaces that had this as their own target, the latest first. Only an encrypted target has them.
+    #[prost(string, repeated, tag = "7")]
+    deleted: Vec<String>,
 }
 
 /// The backup settings in which a keyspace differs from its cluster.
@@ -98,6 +101,9 @@ pub struct KeyspaceBackup {
     /// See [`Assignment::epoch`].
     #[prost(uint64, tag = "3")]
     epoch: u64,
+    /// Whether its data comes from a source with an encrypted backup, so that it gets no unencrypted target.
+    #[prost(bool, tag = "4")]
+    pub needs_encryption: bool,
 }
 
 /// The data of a [`Load`](crate::Load) that nodes read from a backup.
@@ -148,6 +154,8 @@ pub enum BackupAction {
     Full = 2,
     /// Switches to new archives, because a clone of the cluster writes to the given archive. Only nodes ask for this.
     Leave = 3,
+    /// Sets [`KeyspaceBackup::needs_encryption`], until the backup of that keyspace is disabled.
+    RequireEncryption = 4,
 }
 
 /// Whether a keyspace is backed up.
@@ -173,6 +181,11 @@ pub struct Backups {
 impl KeyspaceBackup {
     /// Applies an action to the keyspace's settings. `version` is the version of the cluster's settings after the action.
     fn handle_action(&mut self, action: BackupAction, version: u64) {
+        if action == BackupAction::RequireEncryption {
+            self.needs_encryption = true;
+            return;
+        }
+        self.needs_encryption &= action != BackupAction::Disable;
         if action != BackupAction::Full {
             self.is_disabled = action == BackupAction::Disable;
         }
@@ -626,6 +639,10 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
                 "the backups continue in new archives, because a copy of this cluster writes archive {archive}"
             )
         }
+        (BackupAction::RequireEncryption, _) => {
+            editor.txn.version_record()?.require(cluster_version::ClusterVersion::SECOND)?;
+            format!("{whose} gets only encrypted backups, like its source")
+        }
         (BackupAction::Full, _) => {
             if keyspace.is_none() {
                 for target in backups.targets.values_mut() {
@@ -652,7 +669,8 @@ pub(crate) fn keyspace_deleted(
     let Some(key) = keyspace.backup.target.map(|id| keys::numbered(keys::TARGETS, id)) else {
         return Ok(());
     };
-    let Some(target) = record::<BackupTarget>(&*txn, &key)? else { return Ok(()) };
+    let Some(mut target) = record::<BackupTarget>(&*txn, &key)? else { return Ok(()) };
+    protection::remember_deleted(&*txn, &mut target, &keyspace.name)?;
     store(txn, &key, &BackupTarget { keyspaces: target.keyspaces.saturating_sub(1), ..target })
 }
 

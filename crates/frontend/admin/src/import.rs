@@ -15,7 +15,7 @@ use prost::Message as _;
 use proto::quorate::v1 as pb;
 use tokio::sync::mpsc;
 
-use crate::backups::{give_target_of, use_of_default};
+use crate::backups::{give_target, use_of_default};
 use crate::keyspaces::{
     access, administer, arguments, complete_boundaries, describe_loaded, find, settings,
 };
@@ -51,8 +51,12 @@ pub(crate) async fn import(
     arguments["refill"] = first.refill.into();
     let (handle, caller) = administer(&context, Some(arguments)).await?;
     // In an import, `copy_of` names the keyspace of which the state is an earlier one.
-    let has_original = !request.copy_of.is_empty() && first.refill == 0;
-    let original = has_original.then(|| find(&handle, &request.copy_of)).transpose()?;
+    let mut protected = None;
+    if !request.copy_of.is_empty() && first.refill == 0 {
+        let backups = catalog::Backups::of(&handle.view())?;
+        let target = backups.encrypted_target_of(&handle.view(), &request.copy_of)?;
+        protected = target.map(|target| target.location.clone());
+    }
     let mut change = settings(&request)?;
     complete_boundaries(&mut change)?;
     let own = handle
@@ -86,8 +90,8 @@ pub(crate) async fn import(
     let job = begun.await.map_err(|error| Failure::internal(error.to_string()))?;
     let job = job.map_err(|error| with_name(error, &request.name))?;
     // The keyspace cannot become ready, and so is not backed up, before this call has passed on its data.
-    if let Some(original) = original {
-        give_target_of(&handle, administrator, &original.keyspace, &request.name).await?;
+    if let Some(location) = protected {
+        give_target(&handle, administrator, location, &request.name).await?;
     }
     let receive = async {
         incoming.pass_to(sender).await?;

@@ -5,16 +5,21 @@
 //! | a keyspace or the cluster gets another target | refused if that ends the encryption. The administrator consents by disabling the backup first |
 //! | a copy | has the target of its original, or none if that has none |
 //! | a restore | has the own target of its original, or else that from which it came. An encrypted state never gets an unencrypted target |
-//! | a standby | is refused if its source has an encrypted backup, and it would get an unencrypted one |
+//! | a standby | is refused if its source has an encrypted backup, and it would get an unencrypted one. Nor does it get one later |
+//! | an import from a single backup | has the own target of its original if that is encrypted, also after the original was deleted |
 
 use backup::StoreUrl;
 use backup::store::Location;
+use cluster_version::ClusterVersion;
 use keyspace::{Error, Transaction};
 use proto::quorate::v1::BackupPolicy;
 
 use super::former::Former;
 use super::{BackupSource, BackupTarget, Backups};
-use crate::{Catalog as _, Keyspace, KeyspaceId};
+use crate::{Catalog, Keyspace, KeyspaceId};
+
+/// The number of deleted keyspaces that a target remembers.
+const DELETED_MAX: usize = 256;
 
 impl BackupTarget {
     /// Whether its objects are encrypted.
@@ -50,7 +55,8 @@ impl Backups {
         let url = StoreUrl::new(&new.url);
         let is_there = |one: &&BackupTarget| url.is_same_store(&StoreUrl::new(&one.location.url));
         let mut there = self.targets.values().filter(is_there).peekable();
-        let remedy = if self.chosen_for(keyspace).is_some_and(BackupTarget::is_encrypted) {
+        let is_encrypted = self.chosen_for(keyspace).is_some_and(BackupTarget::is_encrypted);
+        let remedy = if is_encrypted || keyspace.is_some_and(|one| one.backup.needs_encryption) {
             let option =
                 keyspace.map(|one| format!(" --keyspace {}", one.name)).unwrap_or_default();
             format!("run `quorate backup disable{option}` first")
@@ -65,6 +71,44 @@ impl Backups {
         )))
     }
 
+    /// Checks that the cluster may get this location, for the keyspaces that [need encryption](super::KeyspaceBackup::needs_encryption).
+    /// This reads all keyspaces, so a core thread must not call it.
+    ///
+    /// # Errors
+    /// If the location has no key, and such a keyspace would get it.
+    pub fn check_standbys(catalog: &impl Catalog, new: &Location) -> Result<(), Error> {
+        if !new.key_file.is_empty() {
+            return Ok(());
+        }
+        let all = crate::read::all::<Keyspace>(catalog, crate::keys::KEYSPACES)?;
+        let is_exposed =
+            |one: &&Keyspace| one.backup.needs_encryption && one.backup.target.is_none();
+        let Some(Keyspace { name, .. }) = all.iter().find(is_exposed) else { return Ok(()) };
+        Err(Error::Unsafe(format!(
+            "keyspace {name} has the data of a source whose backup is encrypted, but that at {} would not be. Add --encryption-key, or \
+             leave the keyspace out with `quorate backup disable --keyspace {name}`",
+            new.url
+        )))
+    }
+
+    /// The own encrypted target that the keyspace with this name has, or has had until its deletion.
+    ///
+    /// # Errors
+    /// See [`Catalog`].
+    pub fn encrypted_target_of(
+        &self,
+        catalog: &impl Catalog,
+        name: &str,
+    ) -> Result<Option<&BackupTarget>, Error> {
+        let found = match catalog.keyspace_named(name)?.and_then(|one| one.backup.target) {
+            Some(id) => self.targets.get(&id),
+            None => {
+                self.targets.values().find(|target| target.deleted.iter().any(|one| one == name))
+            }
+        };
+        Ok(found.filter(|target| target.is_encrypted()))
+    }
+
     /// Checks that a keyspace may follow a source that has an encrypted backup. `keyspace` is absent if it is new.
     ///
     /// # Errors
@@ -75,10 +119,24 @@ impl Backups {
         };
         Err(Error::Unsafe(format!(
             "the backup of the source is encrypted, but that of its copy at {} would not be. Give this target a key with `quorate backup enable \
-             --encryption-key FILE`, or disable it until the copy exists",
+             --encryption-key FILE`",
             target.location.url
         )))
     }
+}
+
+/// Lets an encrypted target remember that it was the own target of a keyspace that is deleted. The caller stores the target.
+pub(super) fn remember_deleted(
+    catalog: &impl Catalog,
+    target: &mut BackupTarget,
+    name: &str,
+) -> Result<(), Error> {
+    if target.is_encrypted() && catalog.version_record()?.active() >= ClusterVersion::SECOND {
+        target.deleted.retain(|other| other != name);
+        target.deleted.insert(0, name.to_owned());
+        target.deleted.truncate(DELETED_MAX);
+    }
+    Ok(())
 }
 
 /// Gives a copy the backup settings of its original. The caller stores the copy.
@@ -89,6 +147,7 @@ pub(crate) fn keyspace_copied(
 ) -> Result<(), Error> {
     let original = txn.keyspace(original)?.ok_or(Error::KeyspaceNotFound)?.backup;
     copy.backup.is_disabled = original.is_disabled;
+    copy.backup.needs_encryption = original.needs_encryption;
     if copy.backup.target == original.target {
         return Ok(());
     }

@@ -58,20 +58,17 @@ pub(crate) async fn configure(
     Ok(pb::BackupTargets { targets: archives_for(&handle, name)?.targets, ..Default::default() })
 }
 
-/// L6: Gives an incomplete keyspace the own target of its original, if that is encrypted.
-pub(crate) async fn give_target_of(
+/// L6: Gives an incomplete keyspace the encrypted target of its original.
+pub(crate) async fn give_target(
     handle: &node::Handle,
     caller: keyspace::Caller,
-    original: &catalog::Keyspace,
+    location: Location,
     name: &str,
 ) -> Result<(), Failure> {
-    let backups = Backups::of_keyspace(&handle.view(), original)?;
-    let own = original.backup.target.and_then(|id| backups.targets.get(&id));
-    let Some(target) = own.filter(|target| target.is_encrypted()) else { return Ok(()) };
     let change = BackupChange {
         action: BackupAction::Enable.into(),
         keyspace: Some(name.to_owned()),
-        location: Some(target.location.clone()),
+        location: Some(location),
         ..BackupChange::default()
     };
     Ok(handle.change_backups(caller, change).await?)
@@ -163,6 +160,9 @@ async fn tested(
     let store = open(location).await?;
     let backups = Backups::of(&catalog.view())?;
     backups.check_encryption(keyspace, store.location())?;
+    if keyspace.is_none() {
+        Backups::check_standbys(&catalog.view(), store.location())?;
+    }
     let location = backups.respelled(&catalog.view(), keyspace, store.location().clone())?;
     // Do not probe a known location, because an operator must be able to raise the limit of a target while its store is down.
     if backups.targets.values().all(|target| target.location != location) {

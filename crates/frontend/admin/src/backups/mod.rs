@@ -25,7 +25,7 @@ use proto::quorate::v1::{self as pb, backup_event::Kind, backup_selection::Momen
 use serde_json::{Value, json};
 
 pub use self::configure::enable_backups;
-pub(crate) use self::configure::{configure, give_target_of};
+pub(crate) use self::configure::{configure, give_target};
 pub(crate) use self::probe::probe_for_peer;
 pub(crate) use self::restore::use_of_default;
 use crate::archives::{

@@ -257,11 +257,27 @@ pub(crate) async fn follow(
     let identity = identity_for(&handle, &create.name, &probed.history)?;
     change.follow = Some(new_record(source, identity));
     change.set_action(KeyspaceAction::Follow);
-    let job =
-        handle.begin_job(caller, change).await.map_err(|error| with_name(error, &create.name))?;
+    let begun = handle.begin_job(caller.clone(), change).await;
+    let job = begun.map_err(|error| with_name(error, &create.name))?;
+    if probed.history.has_encrypted_backup {
+        require_encryption(&handle, caller, &create.name).await?;
+    }
     crate::ports::wait_until_open(&context.api, &handle, &create.name, create.settings().port())
         .await?;
     jobs::find(&handle, job)
+}
+
+/// L6: Keeps a standby out of unencrypted targets that the cluster gets later. The first cluster version cannot store that.
+async fn require_encryption(handle: &Handle, caller: Caller, name: &str) -> Result<(), Failure> {
+    let change = catalog::BackupChange {
+        action: catalog::BackupAction::RequireEncryption.into(),
+        keyspace: Some(name.to_owned()),
+        ..Default::default()
+    };
+    if handle.view().version_record()?.active() >= cluster_version::ClusterVersion::SECOND {
+        handle.change_backups(caller, change).await?;
+    }
+    Ok(())
 }
 
 /// The follow job of a keyspace, and the administrator who changes it.

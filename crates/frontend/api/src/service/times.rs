@@ -70,7 +70,8 @@ pub(crate) async fn timelines(
     let node = &context.keyspace.node;
     let record = node.catalog().view().keyspace(node.keyspace_id())?.unwrap_or_default();
     let backups = catalog::Backups::of_keyspace(&node.catalog().view(), &record)?;
-    let is_encrypted = backups.chosen_for(Some(&record)).is_some_and(|one| one.is_encrypted());
+    let is_encrypted = record.backup.needs_encryption
+        || backups.chosen_for(Some(&record)).is_some_and(|one| one.is_encrypted());
     let catalog::Keyspace { origin, settings, .. } = record;
     let caller = context.caller().await?;
     let is_root =

@@ -121,7 +121,9 @@ fn no_copy_of_an_encrypted_keyspace_reaches_a_plain_target() -> Result<()> {
     )?;
     site.run("keyspace copy bank copied; keyspace copy cache left-out; backup save @saved")?;
     site.run("backup restore bank --as=restored; backup restore bank --from=@saved --as=imported")?;
-    for name in ["copied", "restored", "imported"] {
+    site.run("keyspace copy bank undone; backup save @again; keyspace delete undone --yes")?;
+    site.run("backup restore undone --from=@again --reuse-name")?;
+    for name in ["copied", "restored", "imported", "undone"] {
         assert_eq!(site.store_of(name)?, Some('b'), "{name}");
     }
     assert_eq!(site.store_of("left-out")?, None);
@@ -141,6 +143,14 @@ fn no_copy_of_an_encrypted_keyspace_reaches_a_plain_target() -> Result<()> {
         format!("keyspace follow standby --source={} --source-keyspace=bank", site.0.endpoints());
     refused(other.run(&follow), "the backup of the source is encrypted")?;
     other.run(&format!("backup enable --encryption-key=@key; {follow}"))?;
+
+    // A third cluster gets its first target later.
+    let third = Site::start(&[])?;
+    third.run(&follow)?;
+    refused(third.run("backup enable @a"), "keyspace standby has the data of a source")?;
+    refused(third.run("backup enable @a --keyspace=standby"), "would not be")?;
+    third.run("backup disable --keyspace=standby; backup enable @a")?;
+    assert_eq!(third.store_of("standby")?, None);
 
     for name in ["bank", "copied", "restored", "imported"] {
         refused(site.run(&format!("backup list --from=@a --keyspace={name}")), "no backup of")?;

@@ -141,7 +141,7 @@ impl DirectoryRestore<'_> {
             anonymous: is_of_all || self.args.anonymous,
             bump_revision: self.args.bump_revision,
             had_clients: true,
-            copy_of: self.protected_original(client).await?.unwrap_or_default(),
+            copy_of: self.protected_original(client, entry).await?.unwrap_or_default(),
             ..entry.request()
         };
         let mut attempts_left = ATTEMPTS;
@@ -181,15 +181,16 @@ impl DirectoryRestore<'_> {
         }
     }
 
-    /// The original of a keyspace that gets another name, if it has its own encrypted target. The cluster gives that to the new one, too.
-    async fn protected_original(&self, client: &Client) -> Result<Option<String>> {
-        let (Some(name), Some(_)) = (&self.args.name, &self.args.new_name) else { return Ok(None) };
-        let answer = client.backup_archives(Some(name)).await?;
+    /// The name of a keyspace in the backup, if the cluster has targets that may have been its own encrypted one. The cluster gives that to
+    /// the restored keyspace, too.
+    async fn protected_original(&self, client: &Client, entry: &Entry) -> Result<Option<String>> {
+        let name = self.args.name.as_ref().unwrap_or(&entry.name);
+        let answer = client.backup_archives(None).await?;
         let is_protected = |target: &pb::BackupTarget| {
             !target.is_of_cluster
                 && target.location.as_ref().is_some_and(|one| !one.key_file.is_empty())
         };
-        Ok((answer.is_backed_up && answer.targets.iter().any(is_protected)).then(|| name.clone()))
+        Ok(answer.targets.iter().any(is_protected).then(|| name.clone()))
     }
 
     /// Adds the saved configuration to an existing `default`, or says that it is missing.
