@@ -244,8 +244,7 @@ impl CreateArgs {
     ) -> Result<pb::KeyspaceCreateRequest> {
         let DesignArgs { settings, root_password, split_at, rules } = &self.design;
         // An empty option comes from a script that has lost its password.
-        if root_password.as_deref() == Some("")
-        {
+        if root_password.as_deref() == Some("") {
             return Err(Exit::bad_args(
                 "--root-password is empty: give a password, or leave the option out",
             ));
