@@ -238,7 +238,7 @@ fn end_space_alarm(
     keyspace: &Keyspace,
     bytes: u64,
 ) -> Result<(), Error> {
-    let before = keyspace.settings.quota_bytes();
+    let before = keyspace.quota_in(&*txn, &keyspace::Limits::default())?;
     // Ask after every raise, even without a reported alarm, because the leader may not have reported it yet.
     let is_raised = before > 0 && (bytes == 0 || bytes > before);
     if let Some(first) = txn.first_range(keyspace)?
