@@ -38,7 +38,7 @@ pub(crate) async fn administer(
     linearizable_view(&context.keyspace).await?;
     let handle = administer_locally(context, None).await?;
     if is_change {
-        crate::upgrade::wait_for_first_version(&handle).await?;
+        crate::upgrade::wait_for_first_version(context, &handle).await?;
     }
     Ok((handle, context.caller().await?))
 }

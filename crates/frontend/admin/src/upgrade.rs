@@ -19,22 +19,23 @@ use crate::unscoped;
 /// How long a call waits for the nodes.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long a change waits for the first version of a new cluster. Clients usually give up after five seconds.
-const FIRST_VERSION_PATIENCE: Duration = Duration::from_secs(3);
+/// How long a change waits for the first version of a new cluster, at most.
+const FIRST_VERSION_PATIENCE: Duration = Duration::from_secs(20);
 
 /// The number of accepting keyspaces that the audit log names.
 const AUDITED_MAX: usize = 1000;
 
 /// Waits while a new cluster activates its first version, so that the first commands of a script can use all features. Returns at once if
-/// an initial member has not started.
-pub(crate) async fn wait_for_first_version(handle: &Handle) -> Result<(), Failure> {
+/// an initial member has not started. A part of the call's time remains for the change itself.
+pub(crate) async fn wait_for_first_version(context: &Context, handle: &Handle) -> Result<(), Failure> {
+    let of_call = context.options.timeout.map_or(Duration::MAX, |timeout| timeout / 5 * 3);
     let catalog = handle.view();
     let has_started = |node: &NodeRecord| node.versions.is_some() || is_up(handle, node);
     if catalog.version_record()?.is_initial() && catalog.node_records()?.iter().all(has_started) {
         let is_active =
             |catalog: &View| Ok((!catalog.version_record()?.is_initial()).then_some(()));
         let active = handle.wait_for_catalog(is_active);
-        let _the_catalog_decides = tokio::time::timeout(FIRST_VERSION_PATIENCE, active).await;
+        let _the_catalog_decides = tokio::time::timeout(of_call.min(FIRST_VERSION_PATIENCE), active).await;
     }
     Ok(())
 }
