@@ -91,7 +91,7 @@ impl Side {
             }
             Ranges::Many => crate::shell::run(
                 &endpoint,
-                &format!("keyspace create split --port={split_port} --split-at={BOUNDARIES}"),
+                &format!("keyspace create split --accept-unscoped-certificates --port={split_port} --split-at={BOUNDARIES}"),
             )
             .map(|_| None)?,
             Ranges::Changing => {
@@ -99,7 +99,7 @@ impl Side {
                     let update = "keyspace update default --replicas=1";
                     ("default", format!("{update}; range move 2 --leader=m1"))
                 } else {
-                    let create = format!("keyspace create split --port={split_port} --replicas=1");
+                    let create = format!("keyspace create split --accept-unscoped-certificates --port={split_port} --replicas=1");
                     ("split", format!("{create}; range move 3 --leader=m1"))
                 };
                 crate::shell::run(&endpoint, &commands)?;

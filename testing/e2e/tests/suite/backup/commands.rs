@@ -215,7 +215,7 @@ fn a_lost_cluster_returns_from_s3_as_quorate_or_as_etcd() {
             &files,
             etcd(Version::V37)?,
             1,
-            Some((&etcdutl, &files.path("default.db"))),
+            Some((&etcdutl, &files.path("default.db"), &[])),
         )?;
         assert_eq!(theirs.json("get k")?["kvs"][0]["mod_revision"], 2);
         theirs.check_users()

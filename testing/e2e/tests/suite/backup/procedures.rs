@@ -22,20 +22,20 @@ pub(crate) struct Secure<'a> {
 }
 
 impl<'a> Secure<'a> {
-    /// Starts a cluster. `snapshot` is a tool with the command `snapshot restore`, and the file for it.
+    /// Starts a cluster. `snapshot` is a tool with the command `snapshot restore`, the file for it, and further options.
     pub(crate) fn start(
         files: &'a Files,
         mut program: Program,
         members: usize,
-        snapshot: Option<(&Path, &Path)>,
+        snapshot: Option<(&Path, &Path, &[&str])>,
     ) -> Result<Self> {
         program.extra.extend(files.flags(MEMBER));
         let restore = |member: &Settings| {
-            let Some((tool, file)) = snapshot else { return Ok(()) };
+            let Some((tool, file, options)) = snapshot else { return Ok(()) };
             let mut command = Command::new(tool);
             command.args(["snapshot", "restore"]).arg(file).arg("--data-dir").arg(&member.data_dir);
             command.args(["--name", &member.name, "--initial-cluster", &member.initial_cluster]);
-            command.args(["--initial-cluster-token", &member.token, "--bump-revision=0"]);
+            command.args(["--initial-cluster-token", &member.token]).args(options);
             output(command.args(["--initial-advertise-peer-urls", &member.peer_url()])).map(drop)
         };
         let cluster = Cluster::spawn_as(&program, members, |member| member.tls = true, restore)?;
@@ -103,7 +103,7 @@ fn a_cluster_moves_from_etcd_to_quorate_and_back() {
         first.add_users()?;
         let file = save(first, "etcd.db")?;
 
-        let second = Secure::start(&files, ours.clone(), 3, Some((&ours.path, &file)))?;
+        let second = Secure::start(&files, ours.clone(), 3, Some((&ours.path, &file, &["--bump-revision=0"])))?;
         second.check_users()?;
         let url = second.cluster.servers[0].settings.client_url();
         second.eventually(&format!("put new value --endpoints {url}"))?;
@@ -112,7 +112,7 @@ fn a_cluster_moves_from_etcd_to_quorate_and_back() {
         let file = save(second, "quorate.db")?;
 
         let etcdutl = etcd_tool(Version::V37, "etcdutl")?;
-        let third = Secure::start(&files, theirs, 1, Some((&etcdutl, &file)))?;
+        let third = Secure::start(&files, theirs, 1, Some((&etcdutl, &file, &[])))?;
         assert_eq!(third.run("get new")?, "new\nvalue");
         third.check_users()
     })());
@@ -133,7 +133,7 @@ fn a_backup_restores_all_keyspaces_that_it_can_and_names_the_others() {
         drop(old);
 
         let default = files.path("backup/default.db");
-        let new = Secure::start(&files, ours.clone(), 3, Some((&ours.path, &default)))?;
+        let new = Secure::start(&files, ours.clone(), 3, Some((&ours.path, &default, &[])))?;
         new.check_users()?;
         // The first snapshot is lost, and the second keyspace exists without its data.
         std::fs::rename(files.path("backup/a.db"), files.path("a.db"))?;
@@ -315,7 +315,7 @@ fn an_etcd_moves_into_many_ranges_and_back() {
         drop(ours);
 
         let (etcdutl, file) = (etcd_tool(Version::V37, "etcdutl")?, files.path("backup/other.db"));
-        let last = Secure::start(&files, theirs, 1, Some((&etcdutl, &file)))?;
+        let last = Secure::start(&files, theirs, 1, Some((&etcdutl, &file, &[])))?;
         assert_eq!(last.hash_kv("")?, hash);
         last.check_users()
     })());

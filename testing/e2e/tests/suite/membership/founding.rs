@@ -99,16 +99,21 @@ fn a_node_set_founds_one_cluster_for_each_init() -> Result<()> {
         anyhow::Ok(Running(command(line)?.spawn()?))
     };
     let endpoint = format!("127.0.0.1:{}", clients[1]);
+    // The lines after the first one are the reasons for which the command has waited.
+    let init = || {
+        let printed = output(&mut command("init --name=n0".to_owned())?)?;
+        printed.lines().next().map(str::to_owned).context("no output")
+    };
     let mut clusters = Vec::new();
     for _ in 0..2 {
         let nodes = [start(0)?, start(1)?];
         eventually("node 0 waits", || {
             refused(http_get(probes[0], "/readyz", TIMEOUT), "quorate init")
         })?;
-        let founded = output(&mut command("init --name=n0".to_owned())?)?;
+        let founded = init()?;
         ensure!(eventually("a read", || run(&endpoint, "get key"))?.is_empty());
         revision_of_put(&endpoint)?;
-        ensure!(output(&mut command("init --name=n0".to_owned())?)? == founded);
+        ensure!(init()? == founded);
         clusters.push(founded);
         drop(nodes);
         for volume in ["n0", "n1"] {

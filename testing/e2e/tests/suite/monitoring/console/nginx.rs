@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use browser::{Browser, ENTER, TAB};
 use e2e::server::wait_for;
-use e2e::shell::{Running, TIMEOUT, check, json, refused};
+use e2e::shell::{Running, TIMEOUT, check, refused};
 use serde_json::json;
 
 use super::{Site, Visitor, post};
@@ -76,11 +76,6 @@ fn a_tenant_is_offered_the_login_if_the_certificate_of_nginx_names_no_user() {
     check((|| {
         let site = Site::start_with(1, "--trusted-ca-file=@ca.crt --client-cert-auth")?;
         site.run("shop", "put /live v")?;
-        let lease = json(site.run("shop", "lease grant 600 -w json"))?;
-        site.run(
-            "shop",
-            &format!("put /leased v --lease {:x}", lease["ID"].as_i64().context("no id")?),
-        )?;
         let directory = tempfile::tempdir()?;
         let (_nginx, address) = start_nginx(&site, directory.path())?;
         let visitor = Visitor(Browser::start(1280, 900)?);
@@ -89,13 +84,8 @@ fn a_tenant_is_offered_the_login_if_the_certificate_of_nginx_names_no_user() {
         visitor.0.open(&format!("https://{address}console/"))?;
         visitor.waits("document.activeElement.name === 'user'")?;
         visitor.0.keys(&format!("{TAB}{TAB}shop{ENTER}"))?;
-        visitor.sees("nav", "Keys")?;
-        for page in ["leases", "services", "keyspace", "clients", "keys"] {
-            visitor.goes_to(page)?;
-            visitor.sees(&format!("main[data-page={page}] h1"), "Log in to shop")?;
-        }
-        visitor.waits("document.activeElement.name === 'user'")?;
-        visitor.0.keys(&format!("root{TAB}shop{ENTER}"))?;
+        visitor.sees("form", "shop needs one of its users")?;
+        visitor.types("input[name=user]", "", &format!("root{TAB}shop{ENTER}"))?;
         visitor.sees("main", "live")?;
         visitor.goes_to("clients")?;
         visitor.sees("td", "CN=ca")
