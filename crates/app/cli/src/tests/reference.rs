@@ -122,7 +122,7 @@ fn the_reference_of_commands_is_current() {
             let lines: Vec<&str> = usage.lines().map(str::trim).collect();
             writeln!(page, "\n```text\n{}\n```", lines.join("\n")).unwrap();
         }
-        if ["start", "node repair"].contains(&path.as_str()) {
+        if ["start", "init", "node repair"].contains(&path.as_str()) {
             page += "\nIt has the [options of a node](node-options.md).\n";
         } else {
             page += &table(&own_arguments(&command));
