@@ -83,7 +83,7 @@ pub const FACTORS: &[Factor] = &[
     Factor {
         name: "large values",
         limits: &[
-            "memory of all clients",
+            "[memory of all clients]",
             "real memory of the process",
             "wait for the memory",
             "memory of the requests in flight",
@@ -116,6 +116,7 @@ pub const FACTORS: &[Factor] = &[
             "operations in each list",
             "compares and operations of a transaction",
             "requests that wait for the core",
+            "pending requests of one range",
         ],
         raise: |plan, rng| {
             call(plan, rng, &[Call::Compare { writes: true }, Call::Compare { writes: false }])
@@ -369,13 +370,15 @@ mod tests {
     /// The rows of all tables whose first column is `limit`, without their first bar, and the limits of service discovery.
     fn documented() -> Vec<String> {
         let mut rows = Vec::new();
-        for guide in ["security", "ranges"] {
-            let path = format!("{}/../../docs/guides/{guide}.md", env!("CARGO_MANIFEST_DIR"));
+        for page in ["reference/limits", "guides/ranges"] {
+            let path = format!("{}/../../docs/{page}.md", env!("CARGO_MANIFEST_DIR"));
             let text = std::fs::read_to_string(path).unwrap();
-            let table = text.lines().skip_while(|line| !line.starts_with("| limit |")).skip(2);
             let before = rows.len();
-            rows.extend(table.map_while(|line| line.strip_prefix("| ")).map(String::from));
-            assert!(rows.len() > before, "{guide}.md has no table of limits");
+            for table in text.split("\n| limit |").skip(1) {
+                let lines = table.lines().skip(2);
+                rows.extend(lines.map_while(|line| line.strip_prefix("| ")).map(String::from));
+            }
+            assert!(rows.len() > before, "{page}.md has no table of limits");
         }
         rows.extend(discovery::Limits::ALL.iter().map(|(name, ..)| (*name).to_owned()));
         rows

@@ -469,7 +469,7 @@ impl Cluster {
         // If one member is lost and another one is removed, there may be no quorum with all data.
         let rots = |host: &Host| host.corrupt || host.disk.faults().bits_flipped > 0;
         let rotten = self.hosts.values().any(|host| rots(host) && !host.replaced);
-        // Known bug: after the removal of one of two members, the cluster may be unavailable (docs/reference/known-bugs.md).
+        // After the removal of one of two members, the cluster may be unavailable.
         let voters = |raft: &raft::Raft| raft.membership().voters.len();
         let few = self.hosts.values().filter_map(Host::raft).any(|raft| voters(raft) < 3);
         if rotten || few || self.repair.is_some() {
