@@ -155,9 +155,14 @@ async fn run_waiting(
             Box::pin(async { running.await.map(|()| None) })
         }
     };
+    let revoked = Box::pin(async {
+        let refusal = context.revoked().await;
+        // Such a call notices that itself, and first leaves its queue.
+        if context.is_enqueued.get() { std::future::pending().await } else { refusal }
+    });
     tokio::select! {
         biased;
-        refusal = Box::pin(context.revoked()) => Err(of_service(context.call, refusal).after_other_steps()),
+        refusal = revoked => Err(of_service(context.call, refusal).after_other_steps()),
         outcome = running => outcome,
         () = &mut stop => Err(context.stopped()),
     }

@@ -60,6 +60,7 @@ pub(crate) async fn campaign(
     let undoing = Rc::clone(&context);
     let withdrawn = leader.clone();
     let undo = move || session::withdraw(Rc::clone(&undoing), withdrawn.key.clone(), withdrawn.rev);
+    let work = session::while_permitted(Rc::clone(&context), work);
     let header = session::run_or_undo(keyspace, work, undo).await?;
     Ok(CampaignResponse { header, leader: Some(leader) })
 }

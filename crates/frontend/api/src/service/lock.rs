@@ -36,6 +36,7 @@ pub(crate) async fn lock(
         Ok(entry.header)
     };
     let undo = move || session::withdraw(Rc::clone(&undoing), withdrawn.clone(), entry.revision);
+    let work = session::while_permitted(Rc::clone(&context), work);
     let header = session::run_or_undo(keyspace, work, undo).await?;
     Ok(LockResponse { header, key })
 }

@@ -200,6 +200,19 @@ impl Watch {
     }
 }
 
+/// Runs the work of a call in a queue until its caller loses a permission. The dispatcher does that for all other calls, but it would
+/// send the error before the call has left the queue.
+pub(crate) async fn while_permitted<T>(
+    context: Rc<Context>,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    tokio::select! {
+        biased;
+        refusal = context.revoked() => Err(Failure { code: Code::Unknown, ..refusal }),
+        outcome = work => outcome,
+    }
+}
+
 /// Runs `work`. If it fails, or if the client disconnects before it has finished, runs `undo` to remove the client from
 /// the queue, so that it does not block other clients.
 ///
