@@ -27,7 +27,10 @@ const AUDITED_MAX: usize = 1000;
 
 /// Waits while a new cluster activates its first version, so that the first commands of a script can use all features. Returns at once if
 /// an initial member has not started. A part of the call's time remains for the change itself.
-pub(crate) async fn wait_for_first_version(context: &Context, handle: &Handle) -> Result<(), Failure> {
+pub(crate) async fn wait_for_first_version(
+    context: &Context,
+    handle: &Handle,
+) -> Result<(), Failure> {
     let of_call = context.options.timeout.map_or(Duration::MAX, |timeout| timeout / 5 * 3);
     let catalog = handle.view();
     let has_started = |node: &NodeRecord| node.versions.is_some() || is_up(handle, node);
@@ -35,7 +38,8 @@ pub(crate) async fn wait_for_first_version(context: &Context, handle: &Handle) -
         let is_active =
             |catalog: &View| Ok((!catalog.version_record()?.is_initial()).then_some(()));
         let active = handle.wait_for_catalog(is_active);
-        let _the_catalog_decides = tokio::time::timeout(of_call.min(FIRST_VERSION_PATIENCE), active).await;
+        let _the_catalog_decides =
+            tokio::time::timeout(of_call.min(FIRST_VERSION_PATIENCE), active).await;
     }
     Ok(())
 }

@@ -103,7 +103,12 @@ fn a_cluster_moves_from_etcd_to_quorate_and_back() {
         first.add_users()?;
         let file = save(first, "etcd.db")?;
 
-        let second = Secure::start(&files, ours.clone(), 3, Some((&ours.path, &file, &["--bump-revision=0"])))?;
+        let second = Secure::start(
+            &files,
+            ours.clone(),
+            3,
+            Some((&ours.path, &file, &["--bump-revision=0"])),
+        )?;
         second.check_users()?;
         let url = second.cluster.servers[0].settings.client_url();
         second.eventually(&format!("put new value --endpoints {url}"))?;

@@ -98,7 +98,8 @@ fn copies_and_restores_keep_the_guards_and_end_the_tokens() {
         )?;
 
         let snapshot = files.path("split/default.db");
-        let restored = Secure::start(&files, quorate()?, 1, Some((&quorate()?.path, &snapshot, &[])))?;
+        let restored =
+            Secure::start(&files, quorate()?, 1, Some((&quorate()?.path, &snapshot, &[])))?;
         ensure!(
             check_guard_without_holder(&|line| restored.run(line), default_token)? > 1_000_000_000
         );
