@@ -11,13 +11,14 @@ use bytes::{Buf as _, Bytes};
 use raft::multi::GroupId;
 use raft::{Entry, HardState, LogIndex, LogPosition};
 use storage::GroupWrite;
-use storage::log::{Options, ReadError};
+use storage::log::{OpenError, Options, ReadError};
 use vfs::{Disk, DiskFile as _, FileHeader, HeaderError, RealDisk, Replacement};
 
 use crate::{Checkpoint, Log, Stored};
 
 const GROUP: GroupId = GroupId(1);
 const CHECKPOINT: &str = "checkpoint";
+const REPLACE: &str = "remove this replica from its group, and add one with a new id";
 const HEADER: FileHeader = FileHeader { magic: *b"QuorChkp", version: 1 };
 /// The size of the checksum, the index and the term.
 const NUMBERS_BYTES: usize = 20;
@@ -70,10 +71,16 @@ impl<D: Disk> FileLog<D> {
             segment_bytes,
             headroom_bytes: segment_bytes / 8,
             must_exist,
+            end_file: Some(directory.join("log-end")),
             ..Options::default()
         };
         let (log, recovered) = storage::Log::open(disk.clone(), &directory.join("log"), options)
-            .map_err(io::Error::other)?;
+            .map_err(|error| match error {
+                OpenError::Shortened { .. } => {
+                    io::Error::new(ErrorKind::InvalidData, format!("{error}: {REPLACE}"))
+                }
+                other => io::Error::other(other),
+            })?;
         let hard_state =
             recovered.groups.get(&GROUP).map(|group| group.hard_state).unwrap_or_default();
         Ok(Self { disk, directory: directory.to_owned(), log, hard_state, _lock: lock })
@@ -81,13 +88,7 @@ impl<D: Disk> FileLog<D> {
 
     fn corrupt(&self, what: &str) -> io::Error {
         let path = self.directory.join(CHECKPOINT);
-        io::Error::new(
-            ErrorKind::InvalidData,
-            format!(
-                "{} {what}: remove this replica from its group, and add one with a new id",
-                path.display()
-            ),
-        )
+        io::Error::new(ErrorKind::InvalidData, format!("{} {what}: {REPLACE}", path.display()))
     }
 
     fn read_checkpoint(&self) -> io::Result<Option<Checkpoint>> {

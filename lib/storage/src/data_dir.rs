@@ -29,10 +29,12 @@ use crate::side_files::{Decoded, SideFiles};
 /// The name of the file that is locked while the directory is in use.
 pub const LOCK: &str = "lock";
 pub(crate) const LOG: &str = "log";
+/// See [`DataDir::log_end`].
+pub const LOG_END: &str = "log-end";
 pub(crate) const ENGINE: &str = "tables";
 pub(crate) const IDENTITY: &str = "identity";
 /// The entries of the directory in which this crate stores the data of a member. The identity is the last.
-pub const CONTENT: [&str; 3] = [LOG, ENGINE, IDENTITY];
+pub const CONTENT: [&str; 4] = [LOG_END, LOG, ENGINE, IDENTITY];
 
 /// The owner of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -221,6 +223,11 @@ impl<D: Disk> DataDir<D> {
     /// The directory of the log.
     pub fn log_dir(&self) -> PathBuf {
         self.path.join(LOG)
+    }
+
+    /// The file that records how far the log is durable. It stays in this directory if the log is elsewhere.
+    pub fn log_end(&self) -> PathBuf {
+        self.path.join(LOG_END)
     }
 
     /// The directory of the state engine.

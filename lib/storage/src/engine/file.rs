@@ -156,13 +156,13 @@ impl SortedFile {
     pub(super) fn corrupt(&self, at: Address) -> EngineError {
         let (offset, name) = (at.offset, name(self.number));
         let what = format!("the block at byte {offset} of {name} differs from what was written");
-        let _ = self.shared.corruption.set(what.clone());
+        let _first_cause_remains = self.shared.corruption.set(what.clone());
         EngineError::Corrupted(what)
     }
 
     fn read(&self, bytes: &mut [u8], offset: usize) -> Result<()> {
         self.file.read_at(bytes, offset as u64).map(drop).map_err(|error| {
-            let _ = self
+            let _first_cause_remains = self
                 .shared
                 .corruption
                 .set(format!("{} cannot be read: {error}", name(self.number)));

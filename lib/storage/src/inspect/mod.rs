@@ -128,6 +128,7 @@ pub enum InspectError {
 pub struct Inspector {
     identity: Result<Identity, Corruption>,
     log_dir: PathBuf,
+    log_end: PathBuf,
     engine_dir: PathBuf,
     /// A copy of a directory may lack the file.
     _lock: Option<File>,
@@ -156,7 +157,8 @@ impl Inspector {
             Err(error) => return Err(error.into()),
         };
         let log_dir = log_dir.map_or_else(|| dir.join(data_dir::LOG), Path::to_owned);
-        Ok(Self { identity, log_dir, engine_dir, _lock: lock })
+        let log_end = dir.join(data_dir::LOG_END);
+        Ok(Self { identity, log_dir, log_end, engine_dir, _lock: lock })
     }
 
     /// The owner of the directory.
@@ -172,7 +174,7 @@ impl Inspector {
     /// # Errors
     /// The corruption at which that start would stop.
     pub fn log(&self) -> Result<LogSummary, Corruption> {
-        log::inspect::summary(&self.log_dir)
+        log::inspect::summary(&self.log_dir, &self.log_end)
     }
 
     /// Calls `visit` for each intact record in the order of the log, also after corruption. This includes records that later
@@ -255,7 +257,7 @@ impl Inspector {
     pub fn verify(&self) -> Verified {
         let mut verified = Verified::default();
         verified.corruption.extend(self.identity().err());
-        log::inspect::verify(&self.log_dir, &mut verified);
+        log::inspect::verify(&self.log_dir, &self.log_end, &mut verified);
         let before = verified.corruption.len();
         engine::inspect::verify(&self.engine_dir, &mut verified);
         if verified.corruption.len() == before {

@@ -49,6 +49,23 @@ pub enum OpenError {
         /// The segment.
         segment: u64,
     },
+    /// The log ends before the position in [`Options::end_file`](super::Options::end_file), so it has lost writes that were durable. As
+    /// for `Corrupted`, its replicas must be rebuilt.
+    #[error(
+        "log {}: it has lost acknowledged writes, because a file is missing or is an earlier copy. {} shows that the log has reached \
+         segment {segment}, byte {offset}",
+        .dir.display(), .end_file.display()
+    )]
+    Shortened {
+        /// The directory of the log.
+        dir: PathBuf,
+        /// The record of its end.
+        end_file: PathBuf,
+        /// The last segment that was durable.
+        segment: u64,
+        /// The durable bytes of that segment.
+        offset: u32,
+    },
     /// The files belong to another log, or to one made with another segment size.
     #[error("log {}: {what}", .path.display())]
     Foreign {

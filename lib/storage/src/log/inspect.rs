@@ -80,6 +80,12 @@ fn corruption_of(error: OpenError) -> Corruption {
         OpenError::MissingSegment { dir, segment } => {
             Corruption::of(&dir, format!("segment {segment} is missing"))
         }
+        OpenError::Shortened { dir, segment, offset, .. } => Corruption::of(
+            &dir,
+            format!(
+                "the log has reached segment {segment}, byte {offset}, but ends earlier: a file is missing, or is an earlier copy"
+            ),
+        ),
         OpenError::Format { path, found, .. } => {
             Corruption::at(&path, 0, format!("the file has the unknown format {found}"))
         }
@@ -115,8 +121,13 @@ fn options(dir: &Path) -> Options {
     Options { must_exist: true, ..names(dir).iter().find_map(of_file).unwrap_or_default() }
 }
 
-pub(crate) fn summary(dir: &Path) -> Result<LogSummary, Corruption> {
-    let read = recover::read(&ReadOnlyDisk, dir, &options(dir)).map_err(corruption_of)?;
+fn read(dir: &Path, end_file: &Path) -> Result<recover::Contents<File>, OpenError> {
+    let options = Options { end_file: Some(end_file.to_owned()), ..options(dir) };
+    recover::read(&ReadOnlyDisk, dir, &options)
+}
+
+pub(crate) fn summary(dir: &Path, end_file: &Path) -> Result<LogSummary, Corruption> {
+    let read = read(dir, end_file).map_err(corruption_of)?;
     let names = names(dir);
     Ok(LogSummary {
         files: names.len() as u64,
@@ -127,12 +138,13 @@ pub(crate) fn summary(dir: &Path) -> Result<LogSummary, Corruption> {
     })
 }
 
-pub(crate) fn verify(dir: &Path, verified: &mut Verified) {
+pub(crate) fn verify(dir: &Path, end_file: &Path, verified: &mut Verified) {
     let names = names(dir);
     verified.files += names.len() as u64;
     verified.bytes += file_bytes(dir, &names);
-    let Err(error) = recover::read(&ReadOnlyDisk, dir, &options(dir)) else { return };
-    let is_missing = matches!(error, OpenError::MissingSegment { .. });
+    let Err(error) = read(dir, end_file) else { return };
+    let is_missing =
+        matches!(error, OpenError::MissingSegment { .. } | OpenError::Shortened { .. });
     let mut found = walk(dir, &mut |_| true);
     if found.is_empty() || is_missing {
         found.push(corruption_of(error));

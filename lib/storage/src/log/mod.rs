@@ -55,7 +55,8 @@
 //! # Caveats
 //!
 //! - One corrupt record stops the whole node, not only the group that it belongs to.
-//! - If an operator deletes the file of the last segment, the log looks as if it had ended earlier.
+//! - Without [`Options::end_file`], a log that has lost its last segment looks as if it had ended earlier. So does an earlier copy
+//!   of both the log and that file.
 //! - The log assumes that the disk writes a sector of 512 bytes completely or not at all.
 //!
 //! # Sources
@@ -65,6 +66,7 @@
 //! - Cleaning: Rosenblum and Ousterhout, "The Design and Implementation of a Log-Structured File System" (1992)
 
 mod clean;
+mod end;
 mod error;
 mod format;
 #[cfg(feature = "fuzzing")]
@@ -83,7 +85,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 
 use raft::multi::GroupId;
@@ -94,6 +96,7 @@ pub use error::{AppendError, Failed, OpenError, ReadError};
 pub use reader::LogReader;
 
 use crate::pacer::{Pacer, Unpaced};
+use end::EndFile;
 use format::{
     FRAME_HEADER_BYTES, Frame, FrameHeader, Position, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES,
 };
@@ -124,6 +127,9 @@ pub struct Options {
     pub step_bytes: u32,
     /// Whether a missing log is an error. Otherwise a new one is created.
     pub must_exist: bool,
+    /// A file in another directory, which records how far the log is durable. A shorter log is then refused. Whoever deletes the log on
+    /// purpose must delete this file first.
+    pub end_file: Option<PathBuf>,
     /// Postpones cleaning while other background work has used up the budget.
     pub pacer: Arc<dyn Pacer>,
 }
@@ -161,6 +167,7 @@ impl Default for Options {
             spares_max: 2,
             step_bytes: 256 << 10,
             must_exist: false,
+            end_file: None,
             pacer: Arc::new(Unpaced),
         }
     }
@@ -266,6 +273,7 @@ impl<F> SharedLog<F> {
 pub struct Log<D: Disk> {
     options: Options,
     segments: Segments<D>,
+    end_file: Option<EndFile<D>>,
     shared: Arc<SharedLog<D::File>>,
     /// The position of the next frame.
     tail: Position,
@@ -431,6 +439,11 @@ impl<D: Disk> Log<D> {
                 return Err(self.fail("a sync failed", &error));
             }
         }
+        if let Some(file) = &mut self.end_file
+            && let Err(error) = file.record(self.tail)
+        {
+            return Err(self.fail("the end could not be recorded for the log", &error));
+        }
         self.durable = self.tail;
         self.dirty = false;
         self.first_durable = self.first_written;
@@ -541,6 +554,9 @@ impl<D: Disk> Log<D> {
     /// As [`Log::sync`].
     pub fn close(mut self) -> Result<(), Failed> {
         self.sync()?;
+        if let Some(file) = &mut self.end_file {
+            file.sync_next();
+        }
         self.sync_files()
     }
 

@@ -5,7 +5,7 @@
 //! 2. Follow the chain of frames from the first of these segments, and replay all complete units. The log ends after
 //!    the last complete unit.
 //! 3. Search for frames behind that end, of any epoch. If any frame shows that more was durable than the chain
-//!    contains, the log is corrupted.
+//!    contains, the log is corrupted. If the record of its end shows that, it is shortened.
 //! 4. Sync all files before returning their contents. After a crash of the process alone, some data may be only in
 //!    the page cache, but the replicas will acknowledge everything that their log contains.
 //!
@@ -21,6 +21,7 @@ use raft::{HardState, LogIndex, LogPosition, Term};
 use vfs::disk::SECTOR_BYTES;
 use vfs::{Disk, DiskFile};
 
+use super::end::{self, EndFile};
 use super::error::OpenError;
 use super::format::{
     ALIGNMENT, FRAME_HEADER_BYTES, Frame, HeaderFound, Position, Record, RecordKind,
@@ -63,12 +64,23 @@ pub(super) fn read<D: Disk>(
     options: &Options,
 ) -> Result<Contents<D::File>, OpenError> {
     let found = Found::scan(disk, dir, options)?;
-    if found.run.is_empty() && options.must_exist {
+    let mut recorded = None;
+    if let Some(path) = &options.end_file {
+        recorded = end::read(disk, path, options.log_id)?.map(|end| (path, end));
+    }
+    if found.run.is_empty() && (options.must_exist || recorded.is_some()) {
         return Err(OpenError::Missing { dir: dir.to_path_buf() });
     }
     let mut replay = Replay::new(dir, options);
     replay.follow(&found)?;
     replay.judge(&found)?;
+    if let Some((path, end)) = recorded
+        && end > replay.tail
+    {
+        let Position { segment, offset } = end;
+        let end_file = path.clone();
+        return Err(OpenError::Shortened { dir: dir.to_path_buf(), end_file, segment, offset });
+    }
     let index = replay.finish_groups()?;
     replay.judge_first(&index)?;
     let position = Resumption {
@@ -535,9 +547,11 @@ fn resume<D: Disk>(
     disk.sync_dir(dir).map_err(|source| io_error(dir, source))?;
     segments.prepare_through(at.tail.segment).map_err(|error| prepare_error(dir, error))?;
     let state = SharedState { index, files: segments.files.clone() };
+    let end_file = options.end_file.clone().map(|path| EndFile::new(disk, path, log_id));
     let mut log = Log {
         options,
         segments,
+        end_file,
         shared: Arc::new(SharedLog { log_id, state: RwLock::new(state) }),
         tail: at.tail,
         previous_crc: at.previous_crc,

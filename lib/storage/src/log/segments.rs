@@ -207,7 +207,7 @@ impl<D: Disk> Segments<D> {
         let file = disk.create(&path)?;
         file.allocate(bytes).inspect_err(|_| {
             // If this fails too, the next opening of the log deletes the empty file.
-            let _ = disk.remove(&path);
+            let _or_removed_at_next_start = disk.remove(&path);
         })?;
         Ok(Growing { file: SegmentFile { name, file }, filled_bytes: 0 })
     }

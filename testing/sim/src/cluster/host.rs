@@ -28,6 +28,8 @@ use super::shards::Core;
 use super::watchers::Frontend;
 use crate::profile::{Profile, Support, Version};
 
+/// The record of the log's end.
+const LOG_END: &str = "log-end";
 /// The directory of the log.
 const LOG_DIR: &str = "log";
 
@@ -376,6 +378,7 @@ impl Host {
             spares_max: 1,
             step_bytes: profile.segment_bytes / 4,
             must_exist: false,
+            end_file: Some(LOG_END.into()),
             pacer: Arc::new(Unpaced),
         }
     }

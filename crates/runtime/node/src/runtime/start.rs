@@ -217,7 +217,7 @@ impl Node {
         }
         drop(self.peers.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take());
         for thread in threads {
-            let _ = thread.join();
+            let _already_reported_panic = thread.join();
         }
     }
 }
@@ -335,6 +335,8 @@ pub(super) fn make_log(
     data: &DataDir<RealDisk>,
     identity: Identity,
 ) -> Result<(), StartError> {
+    // An interrupted attempt has left it.
+    data.side_files().remove(storage::data_dir::LOG_END)?;
     let (log, _) = open_log(config, data, identity, storage::log::Options::default())?;
     log.close().map_err(|error| StartError::Log(error.to_string()))
 }
@@ -345,13 +347,19 @@ fn open_log(
     identity: Identity,
     options: storage::log::Options,
 ) -> Result<(Log<RealDisk>, Recovered), StartError> {
-    let options = storage::log::Options { log_id: identity.member_id, ..options };
+    let end_file = Some(data.log_end());
+    let options = storage::log::Options { log_id: identity.member_id, end_file, ..options };
     Log::open(RealDisk, &log_dir(config, data), options).map_err(|error| match error {
         OpenError::Missing { dir } => StartError::Corrupt(format!(
             "the log is missing in {}. If it is in another directory, set --wal-dir. Otherwise the votes and \
              acknowledged writes of this member are lost: run `quorate node repair`, or remove the member from the \
              cluster and add it again",
             dir.display()
+        )),
+        error @ OpenError::Shortened { .. } => StartError::Corrupt(format!(
+            "{error}. Put the latest files back, or run `quorate node repair`. If no other member and no backup has the data, remove {} \
+             to start without these writes",
+            text::shell::path(data.log_end())
         )),
         error => StartError::Log(error.to_string()),
     })
@@ -682,7 +690,7 @@ fn peer_runtime()
     let handle = runtime.handle().clone();
     let (stop, stopped) = oneshot::channel::<()>();
     let thread = std::thread::Builder::new().name("peers".to_owned()).spawn(move || {
-        let _ = runtime.block_on(stopped);
+        let _ended_in_any_way = runtime.block_on(stopped);
     })?;
     Ok((handle, stop, thread))
 }

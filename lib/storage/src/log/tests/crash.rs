@@ -147,7 +147,7 @@ fn every_crash_point_keeps_everything_that_was_synced() {
 #[test]
 fn recovery_may_crash_anywhere() {
     let mut torn = 0;
-    for seed in 100..130 {
+    for seed in 100..220 {
         for second_cut in 0..25 {
             crash_twice(seed, 40 + seed % 17, second_cut, &mut torn);
         }

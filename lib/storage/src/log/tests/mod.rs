@@ -3,6 +3,7 @@
 mod behaviour;
 mod corruption;
 mod crash;
+mod end;
 mod faults;
 mod variants;
 
@@ -22,6 +23,7 @@ use vfs::SimDisk;
 use super::{GroupWrite, Log, OpenError, Options, Recovered};
 
 const DIR: &str = "/log";
+const END: &str = "/log-end";
 
 /// Segments are so small that a few entries fill one.
 fn small() -> Options {
@@ -32,6 +34,7 @@ fn small() -> Options {
         segments_min: 3,
         spares_max: 1,
         step_bytes: 1024,
+        end_file: Some(END.into()),
         ..Options::default()
     }
 }
