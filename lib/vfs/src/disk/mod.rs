@@ -18,7 +18,7 @@
 //!
 //! # Caveats
 //!
-//! Copy-on-write file systems (btrfs, ZFS) do not keep the guarantee of `allocate`. Some virtual disks do not keep that
+//! ZFS does not keep the guarantee of `allocate`, and neither does btrfs after a snapshot of the file. Some virtual disks do not keep that
 //! of `sync`. This module cannot detect either.
 
 mod read_only;
@@ -87,7 +87,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Any error of the file system. The state of the directory after a crash is then unknown.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Returns the free space on the file system of `dir` for unprivileged users, in bytes.
+    /// Returns the free space on the file system of `dir` for unprivileged users, in bytes. `u64::MAX` if it has no limit.
     ///
     /// # Errors
     /// Any error of the file system.

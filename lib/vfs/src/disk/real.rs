@@ -75,6 +75,10 @@ impl Disk for RealDisk {
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(dir)?;
+        // A file system without a size, such as a tmpfs with `size=0`, reports no blocks at all.
+        if stat.f_blocks == 0 {
+            return Ok(u64::MAX);
+        }
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
@@ -113,6 +117,15 @@ impl DiskFile for File {
     }
 
     fn allocate(&self, bytes: u64) -> io::Result<()> {
+        let length = DiskFile::len(self)?;
+        // A full XFS refuses to allocate even what is allocated already.
+        if length >= bytes && self.allocated_bytes()? >= length {
+            return Ok(());
+        }
+        #[cfg(target_os = "linux")]
+        if length == 0 {
+            overwrite_in_place(self);
+        }
         allocate(self, bytes)
     }
 
@@ -140,6 +153,16 @@ impl DiskFile for File {
     fn len(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }
+}
+
+/// Tells btrfs not to copy the blocks of an empty file on write, which would need free space for each write. The file then has no
+/// checksums and no compression from the file system. Other file systems refuse the flag, and have no use for it.
+#[cfg(target_os = "linux")]
+fn overwrite_in_place(file: &File) {
+    use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+    let _only_btrfs_accepts_it = ioctl_getflags(file).and_then(|flags| {
+        ioctl_setflags(file, flags.difference(IFlags::COMPRESSED) | IFlags::NOCOW)
+    });
 }
 
 #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd"))]

@@ -158,6 +158,7 @@ impl Gauges {
             state_bytes: self.shared.engine.free_space_bytes().unwrap_or(u64::MAX),
             capacity_bytes: rustix::fs::statvfs(&self.state_dir)
                 .ok()
+                .filter(|stat| stat.f_blocks > 0)
                 .map(|stat| stat.f_blocks.saturating_mul(stat.f_frsize)),
         }
     }
