@@ -20,7 +20,7 @@ pub trait StateMachine: Send + 'static {
     type Encoding: Encoding<Self::Command> + Encoding<Self::Output>;
 
     /// Executes a committed command. Every replica does this for the same commands with the same indexes. The indexes ascend, with
-    /// gaps.
+    /// gaps, from a random number below 2^48.
     ///
     /// The new state and the output must depend only on the old state and the arguments: not on a clock, on random numbers, or on
     /// the order of a `HashMap`.

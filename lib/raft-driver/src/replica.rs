@@ -199,7 +199,7 @@ impl<M: StateMachine> Replica<M> {
         )
     }
 
-    /// Gives a learner a vote, as soon as its log has caught up. Retrying this does no harm, and a large state may need that.
+    /// Gives a learner a vote, as soon as it has stored an entry from after this call. Retrying this does no harm, and a large state may need that.
     pub fn promote(&self, id: u64) -> Pending<()> {
         self.change(Request::Promote(id))
     }
@@ -218,8 +218,8 @@ impl<M: StateMachine> Replica<M> {
     /// Makes this replica the only member, after a majority is lost for good. **Commands that only the others had are lost**, and
     /// all commands in its log take effect. Add new members afterwards, with new ids and without data.
     ///
-    /// It first asks the others, which takes five election timeouts. It refuses if it finds a leader, a majority, or a later log. It
-    /// cannot ask replicas behind a broken link, so make sure that no majority continues there. The group gets a new identity,
+    /// It first asks the others, which takes five election timeouts. It refuses if it finds a leader, a majority, a later log, or
+    /// another recovery. It cannot ask replicas behind a broken link, so make sure that no majority continues there. The group gets a new identity,
     /// and ignores its former members.
     pub fn recover(&self) -> Pending<()> {
         self.change(Request::Recover)

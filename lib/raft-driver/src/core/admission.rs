@@ -1,6 +1,6 @@
 //! The leader's decision about a proposal.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prost::Message as _;
@@ -14,6 +14,14 @@ use crate::config::{NAME_BYTES_MAX, SESSIONS_MAX};
 /// leadership.
 const PROCESSES_MAX: usize = 10_000;
 
+/// An empty entry that the leader has appended after a change of the members was requested. A member that stores it has worked since
+/// then. Its earlier answers prove nothing: it may have failed a moment before the request.
+struct Probe {
+    index: LogIndex,
+    /// The proposer repeats its request until it has a result. A later request needs a new probe.
+    expires: Duration,
+}
+
 /// The leader's state for one term. It is not stored, because a replica that restarts never leads in that term again.
 #[derive(Default)]
 pub(super) struct Admission {
@@ -24,17 +32,21 @@ pub(super) struct Admission {
     pub(super) heard: BTreeMap<ReplicaId, Duration>,
     /// The commit index at the last two ticks. A learner has caught up if its log reaches the older index.
     committed: [Option<LogIndex>; 2],
+    /// The probes, by the member that is to be promoted or removed.
+    probes: BTreeMap<ReplicaId, Probe>,
 }
 
 impl Admission {
-    pub(super) fn tick(&mut self, raft: &Raft) {
+    pub(super) fn tick(&mut self, now: Duration, raft: &Raft) {
         self.enter(raft);
+        self.probes.retain(|_, probe| now < probe.expires);
         self.committed = [self.committed[1], Some(raft.committed())];
     }
 
     fn enter(&mut self, raft: &Raft) {
         if std::mem::replace(&mut self.term, raft.term()) != raft.term() {
             self.tickets.clear();
+            self.probes.clear();
         }
     }
 
@@ -58,7 +70,7 @@ impl Admission {
     }
 
     pub(super) fn append(
-        &self,
+        &mut self,
         now: Duration,
         raft: &mut Raft,
         addresses: &BTreeMap<u64, String>,
@@ -79,7 +91,7 @@ impl Admission {
 
     /// Returns the membership change that an action needs. Returns `None` if it needs none, for example because it has already happened.
     fn step(
-        &self,
+        &mut self,
         now: Duration,
         raft: &mut Raft,
         addresses: &BTreeMap<u64, String>,
@@ -121,6 +133,23 @@ impl Admission {
             || (is_heard && raft.peers().any(|peer| peer.id == id && peer.matched >= wanted))
     }
 
+    /// The members that keep up, and have worked since the promotion or the removal of `subject` was first requested.
+    fn working(
+        &mut self,
+        now: Duration,
+        raft: &mut Raft,
+        subject: ReplicaId,
+    ) -> Result<BTreeSet<ReplicaId>, Refusal> {
+        let index = match self.probes.get(&subject) {
+            Some(probe) => probe.index,
+            None => raft.propose(now, vec![Payload::Empty]).map_err(Refusal::for_now)?.first_index,
+        };
+        let expires = now + raft.config().election_timeout;
+        self.probes.insert(subject, Probe { index, expires });
+        let proven = raft.peers().filter(|peer| peer.matched >= index).map(|peer| peer.id);
+        Ok(proven.chain([raft.id()]).filter(|&id| self.keeps_up(now, raft, id)).collect())
+    }
+
     /// Begins a leadership transfer, but only if it can succeed, because the group accepts no proposals during a transfer. Always returns a
     /// refusal, so that the proposer retries at the new leader.
     fn transfer(&self, now: Duration, raft: &mut Raft, to: ReplicaId) -> Refusal {
@@ -143,16 +172,17 @@ impl Admission {
     }
 
     fn promote(
-        &self,
+        &mut self,
         now: Duration,
-        raft: &Raft,
+        raft: &mut Raft,
         id: ReplicaId,
     ) -> Result<Option<MembershipStep>, Refusal> {
         if !raft.membership().contains(id) {
             Err(Refusal::for_good(format!("replica {id} is no member")))
         } else if raft.membership().is_voter(id) {
             Ok(None)
-        } else if self.keeps_up(now, raft, id) {
+        } else if self.working(now, raft, id)?.contains(&id) {
+            self.probes.remove(&id);
             Ok(Some(MembershipStep::AddVoter(id)))
         } else {
             Err(Refusal::for_now(format!(
@@ -162,24 +192,25 @@ impl Admission {
     }
 
     fn remove(
-        &self,
+        &mut self,
         now: Duration,
-        raft: &Raft,
+        raft: &mut Raft,
         id: ReplicaId,
     ) -> Result<Option<MembershipStep>, Refusal> {
         if !raft.membership().contains(id) {
             return Ok(None);
         }
+        let working = self.working(now, raft, id)?;
         let remaining: Vec<_> =
             raft.membership().voters.iter().filter(|&&voter| voter != id).collect();
-        let keeping_up =
-            remaining.iter().filter(|&&&voter| self.keeps_up(now, raft, voter)).count();
+        let keeping_up = remaining.iter().filter(|&&voter| working.contains(voter)).count();
         // Raft itself refuses to remove the last voter.
         if !remaining.is_empty() && 2 * keeping_up <= remaining.len() {
             return Err(Refusal::for_now(
                 "too few of the remaining voters keep up: remove the failed ones first",
             ));
         }
+        self.probes.remove(&id);
         Ok(Some(MembershipStep::Remove(id)))
     }
 }

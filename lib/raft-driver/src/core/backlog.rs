@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use raft::{LogIndex, LogPosition, Restored};
+use raft::{LogIndex, LogPosition};
 
 use super::applier::{Task, TaskKind};
 
@@ -20,6 +20,8 @@ pub(super) struct Backlog {
     applied: LogPosition,
     /// The last snapshot from a leader.
     installed: LogIndex,
+    /// The first checkpoint, if this process has bootstrapped the group.
+    bootstrapped: Option<LogIndex>,
     /// For how long the oldest entry has waited.
     busy_ticks: u64,
 }
@@ -31,8 +33,13 @@ impl Backlog {
             delivered: applied,
             applied,
             installed: LogIndex::ZERO,
+            bootstrapped: None,
             busy_ticks: 0,
         }
+    }
+
+    pub(super) fn on_bootstrap(&mut self, first: LogIndex) {
+        self.bootstrapped = Some(first);
     }
 
     pub(super) fn delivered(&self) -> LogPosition {
@@ -67,7 +74,7 @@ impl Backlog {
         // Raft assumes that the initial member's checkpoint is durable from the start. It is known to be durable only when the entry after
         // it is.
         let index = self.delivered.index;
-        let needed = if index == Restored::BOOTSTRAPPED_AT.index { index.next() } else { index };
+        let needed = if Some(index) == self.bootstrapped { index.next() } else { index };
         self.waiting.push_back((needed, task));
     }
 

@@ -36,7 +36,9 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use prost::Message as _;
-use raft::{Entry, Event, Input, LogIndex, Membership, Raft, Ready, ReplicaId, Restored};
+use raft::{
+    Entry, Event, Input, LogIndex, LogPosition, Membership, Raft, Ready, ReplicaId, Restored,
+};
 use vfs::Disk;
 
 use self::admission::Admission;
@@ -63,6 +65,9 @@ use crate::{Config, Log, Member, Reason, StateMachine, Status};
 
 /// The maximum number of members of a group.
 pub(crate) const MEMBERS_MAX: usize = 64;
+
+/// The log of a new group begins at one of this many indexes. A double-precision number can still represent all indexes.
+const FIRST_INDEXES: u64 = 1 << 48;
 
 const WAITS_FOR_GROUP: &str = "the log of this replica is empty, so it waits for add_learner on a member, or for bootstrap. \
      If it has lost its log, replace it by a replica with a new id";
@@ -258,10 +263,13 @@ impl<O> Core<O> {
         tracing::info!(id = self.config.id, group, "bootstrapping a group");
         self.roster.group = Some(group);
         self.roster.addresses.insert(self.config.id, self.config.address.clone());
+        // A state machine on disk stores only its index. Since each group has its own indexes, that also shows which group it belongs to.
+        let index = LogIndex(Restored::BOOTSTRAPPED_AT.index.0 + group.get() % FIRST_INDEXES);
+        self.backlog.on_bootstrap(index);
         self.checkpoints.begin_capture();
         self.backlog.push(TaskKind::Capture(Capture {
             purpose: Purpose::Bootstrap,
-            position: Restored::BOOTSTRAPPED_AT,
+            position: LogPosition { index, ..Restored::BOOTSTRAPPED_AT },
             header: self.roster.header(&Membership::of_voters([self.raft.id()])),
         }));
     }
@@ -402,7 +410,7 @@ impl<O> Core<O> {
     fn tick(&mut self) -> io::Result<()> {
         self.next_tick = self.now + self.raft.config().heartbeat_interval;
         self.problems.expire(self.now);
-        self.admission.tick(&self.raft);
+        self.admission.tick(self.now, &self.raft);
         let cause = self.cause_of_delay();
         self.requests.tick(self.now, |refusal| {
             let mut lines = vec![refusal.unwrap_or_else(|| cause.to_owned())];

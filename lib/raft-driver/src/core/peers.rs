@@ -11,6 +11,8 @@ use super::wire::{FORMAT, Frame, LogStatus, Packet, Proposal, Refusal};
 use super::{Core, HAS_LOST_LOG};
 use crate::config::NAME_BYTES_MAX;
 
+const OTHER_GROUP: &str = "it belongs to another group, or to this one before a recovery: a new member needs an empty log and a new id";
+
 impl<O> Core<O> {
     /// Takes a frame of another replica. One that is invalid or misdirected is ignored.
     ///
@@ -35,6 +37,9 @@ impl<O> Core<O> {
         let Some(packet) = packet else { return Ok(()) };
         let group = NonZeroU64::new(group);
         if let Some(problem) = self.problem_of_sender(group, sender, to) {
+            if problem == OTHER_GROUP && to == self.config.id {
+                self.on_other_group(sender, &address, &packet);
+            }
             self.report(address, problem.to_owned());
             return Ok(());
         }
@@ -60,9 +65,7 @@ impl<O> Core<O> {
         to: u64,
     ) -> Option<&'static str> {
         if group.zip(self.roster.group).is_some_and(|(theirs, ours)| theirs != ours) {
-            return Some(
-                "it belongs to another group, or to this one before a recovery: a new member needs an empty log and a new id",
-            );
+            return Some(OTHER_GROUP);
         }
         // Only a learner may have an empty log. The vote of this sender, and its answer to a heartbeat, must not count.
         if group.is_none() && self.raft.membership().is_voter(from) {
@@ -72,6 +75,17 @@ impl<O> Core<O> {
             return Some("it expects another id at this address");
         }
         None
+    }
+
+    /// Replicas of two groups exchange only the question before a recovery, and its answer.
+    fn on_other_group(&mut self, sender: ReplicaId, address: &str, packet: &Packet) {
+        if matches!(packet, Packet::StatusRequest(())) {
+            self.send_at(address.to_owned(), sender, Packet::Status(LogStatus::default()));
+        } else if let Some(recovery) = &mut self.recovery
+            && self.roster.address_of(sender).as_deref() == Some(address)
+        {
+            recovery.on_other_group(sender);
+        }
     }
 
     /// See [`Inbox::report`](crate::Inbox::report).
@@ -88,7 +102,12 @@ impl<O> Core<O> {
     }
 
     pub(super) fn send(&mut self, to: ReplicaId, packet: Packet) {
-        let Some(address) = self.roster.address_of(to) else { return };
+        if let Some(address) = self.roster.address_of(to) {
+            self.send_at(address, to, packet);
+        }
+    }
+
+    fn send_at(&mut self, address: String, to: ReplicaId, packet: Packet) {
         let frame = Frame {
             group: self.roster.group.map_or(0, NonZeroU64::get),
             from: self.config.id,
@@ -135,7 +154,12 @@ impl<O> Core<O> {
                 self.incoming.on_chunk(self.now, &self.config, chunk, name);
             }
             Packet::Received(received) => self.outgoing.on_received(from, received),
-            Packet::StatusRequest(()) => self.deliver(from, Packet::Status(self.log_status()))?,
+            Packet::StatusRequest(()) => {
+                if let Some(recovery) = &mut self.recovery {
+                    recovery.on_request(from);
+                }
+                self.deliver(from, Packet::Status(self.log_status()))?;
+            }
             Packet::Status(status) => {
                 if let Some(recovery) = &mut self.recovery {
                     recovery.on_status(&self.raft, from, status);

@@ -12,8 +12,7 @@ use super::wire::{Action, Header, Proposal};
 
 #[derive(Default)]
 pub(super) struct Roster {
-    /// The random identity of the group, or `None` while the log is empty. The logs of all groups begin at the same position, so
-    /// Raft itself cannot tell them apart.
+    /// The random identity of the group, or `None` while the log is empty. Raft itself cannot tell the logs of two groups apart.
     pub(super) group: Option<NonZeroU64>,
     /// All present and former members, up to the last delivered entry.
     pub(super) addresses: BTreeMap<u64, String>,

@@ -209,3 +209,23 @@ fn a_replica_reports_its_own_removal_and_then_refuses() {
     group.call(leader, Request::Remove(leader)).unwrap();
     assert_eq!(group.propose(leader), Err(Error::NoEffect(Reason::Removed)));
 }
+
+#[test]
+fn a_learner_that_has_just_failed_gets_no_vote() {
+    let (mut group, _) = Group::start();
+    group.call(4, Request::Bootstrap).unwrap();
+    group.add_learner(4, 5).unwrap();
+    group.call(5, Request::Read).unwrap();
+    group.rounds(20);
+    group.kill(5);
+    assert!(group.refusal(4, Request::Promote(5)).contains("has not caught up"));
+    group.propose(4).unwrap();
+}
+
+#[test]
+fn a_removal_does_not_rely_on_a_voter_that_has_just_failed() {
+    let (mut group, [leader, failed, healthy]) = Group::start();
+    group.kill(failed);
+    assert!(group.refusal(leader, Request::Remove(healthy)).contains("too few"));
+    group.propose(leader).unwrap();
+}

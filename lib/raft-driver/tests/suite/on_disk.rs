@@ -57,6 +57,32 @@ fn a_restart_repeats_no_command_and_notices_a_lost_half() {
 }
 
 #[test]
+fn a_start_refuses_the_state_of_another_group_and_an_earlier_log() {
+    let mut config = Config::new(1, "127.0.0.1:0");
+    config.request_timeout = Duration::from_secs(600);
+    let [ours, theirs] = ["ours", "theirs"].map(|text| {
+        let root = tempfile::tempdir().unwrap();
+        let replica = start(root.path(), config.clone()).unwrap();
+        replica.bootstrap().wait().unwrap();
+        until(|| fs::read_dir(root.path().join("1/snapshots")).unwrap().count() == 0);
+        replica.propose(&append("k", text, 1)).wait().unwrap().unwrap();
+        root
+    });
+    fs::copy(ours.path().join("1.redb"), theirs.path().join("1.redb")).unwrap();
+    let error = start(theirs.path(), config.clone()).err().unwrap();
+    assert!(error.to_string().contains("do not belong together"), "{error}");
+
+    let segment = ours.path().join("1/log/00000001.log");
+    let earlier = fs::read(&segment).unwrap();
+    let replica = start(ours.path(), config.clone()).unwrap();
+    replica.propose(&append("k", "later", 1)).wait().unwrap().unwrap();
+    drop(replica);
+    fs::write(&segment, earlier).unwrap();
+    let error = start(ours.path(), config).err().unwrap();
+    assert!(error.to_string().contains("has lost acknowledged writes"), "{error}");
+}
+
+#[test]
 #[ignore = "ci: takes several seconds"]
 fn a_replica_on_disk_catches_up_by_snapshot() {
     // A busy machine must not cause an election.

@@ -96,3 +96,23 @@ fn one_reachable_follower_prevents_a_recovery_that_would_lose_commands() {
     group.kill(other);
     assert!(group.refusal(4, Request::Recover).contains("replica 2 has a later log"));
 }
+
+#[test]
+fn of_two_survivors_that_reach_each_other_only_one_recovers() {
+    // A recovery takes 250 rounds.
+    for (first, second) in [(2, 3), (3, 2)] {
+        for delay in [0, 1, 5, 80, 90, 95, 245, 250, 255, 400] {
+            let (mut group, [leader, ..]) = Group::start();
+            group.add(leader, 4).unwrap();
+            group.rounds(20);
+            group.kill(leader);
+            group.kill(4);
+            let earlier = group.send(first, Request::Recover);
+            group.rounds(delay);
+            let later = group.send(second, Request::Recover);
+            let answers = [group.wait(earlier), group.wait(later)];
+            let recovered = answers.iter().filter(|answer| answer.is_ok()).count();
+            assert_eq!(recovered, 1, "{second} begins {delay} rounds after {first}: {answers:?}");
+        }
+    }
+}
