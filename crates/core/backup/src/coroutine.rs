@@ -222,6 +222,11 @@ impl Io {
         self.find(name).await?.ok_or_else(|| BackupError::missing(name))
     }
 
+    /// See [`StoreRequest::Peek`].
+    pub(crate) async fn peek(&self, name: &str) -> Result<(), BackupError> {
+        self.request(name, StoreRequest::Peek(name.to_owned())).await.map(drop)
+    }
+
     async fn names(
         &self,
         directory: &str,
@@ -239,18 +244,48 @@ impl Io {
         directory: &str,
         after: Option<String>,
     ) -> Result<Vec<String>, BackupError> {
-        self.names(directory, StoreRequest::List { directory: directory.to_owned(), after }).await
+        self.page(directory, after, false).await
+    }
+
+    async fn page(
+        &self,
+        directory: &str,
+        after: Option<String>,
+        skips_empty: bool,
+    ) -> Result<Vec<String>, BackupError> {
+        let request = StoreRequest::List { directory: directory.to_owned(), after, skips_empty };
+        self.names(directory, request).await
     }
 
     /// Passes the names of all pages to `visit`.
     pub(crate) async fn list_all(
         &self,
         directory: &str,
+        after: Option<String>,
+        visit: impl FnMut(&str),
+    ) -> Result<(), BackupError> {
+        self.all_pages(directory, after, false, visit).await
+    }
+
+    /// Like [`Io::list_all`], without the objects that are empty.
+    pub(crate) async fn list_all_filled(
+        &self,
+        directory: &str,
+        after: Option<String>,
+        visit: impl FnMut(&str),
+    ) -> Result<(), BackupError> {
+        self.all_pages(directory, after, true, visit).await
+    }
+
+    async fn all_pages(
+        &self,
+        directory: &str,
         mut after: Option<String>,
+        skips_empty: bool,
         mut visit: impl FnMut(&str),
     ) -> Result<(), BackupError> {
         loop {
-            let mut page = self.list(directory, after).await?;
+            let mut page = self.page(directory, after, skips_empty).await?;
             for name in &page {
                 visit(name);
             }

@@ -30,8 +30,8 @@ pub enum BackupError {
     /// The objects are intact, but their content is not a valid state of a keyspace.
     #[error("the backup is invalid: {0}")]
     Impossible(String),
-    /// Another cluster writes to this archive, so the local cluster must switch to a new archive (B1).
-    #[error("another cluster writes this archive, probably from a copy of these disks")]
+    /// The archive has a second history, so the local cluster must switch to a new archive (B1).
+    #[error("this archive has another history: the disks have gone back, or a copy of them runs")]
     SharedArchive,
     /// The keyspace cannot be read or written.
     #[error(transparent)]

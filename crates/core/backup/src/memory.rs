@@ -34,10 +34,14 @@ impl MemoryStore {
             StoreRequest::Get(name) => {
                 self.objects.get(&name).cloned().map(StoreReply::Object).ok_or(StoreError::NotFound)
             }
-            StoreRequest::List { directory, after } => {
+            StoreRequest::Peek(name) => {
+                self.objects.get(&name).map(|_| StoreReply::Done).ok_or(StoreError::NotFound)
+            }
+            StoreRequest::List { directory, after, skips_empty } => {
                 let later = self
                     .with_prefix(format!("{directory}/"))
-                    .filter(|&name| Some(name) > after.as_ref());
+                    .filter(|&name| Some(name) > after.as_ref())
+                    .filter(|&name| !skips_empty || !self.objects[name].is_empty());
                 Ok(StoreReply::Names(later.take(NAMES_MAX).cloned().collect()))
             }
             StoreRequest::Directories(directory) => {

@@ -1,45 +1,79 @@
-//! Checks that the store still has the newest state of a chain (B10). A lifecycle rule or an operator may have deleted its objects.
+//! Checks that the store still has the newest state of a chain, and would return it (B10). A lifecycle rule or an operator may have
+//! deleted its objects or moved them to an archive tier, and a policy may permit only writes.
 //!
-//! The check lists names, and reads only the head of the base. [`verify`](crate::ChainInfo::verify) reads everything.
+//! The check lists names, reads the head of the base, and peeks at two more objects. [`verify`](crate::ChainInfo::verify) reads everything.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::format::{Head, Part, unpack};
+use crate::format::{Head, Part, hash, unpack};
 use crate::names::Directory;
 use crate::{BackupError, BaseName, Io};
 
-/// A shard begins at most one check in this time, on average. Each takes three requests, and one for each further 1,000 objects.
+/// A shard begins at most one check in this time, on average. Each takes up to five requests, and one for each further 1,000 objects.
 const PAUSE_OF_SHARD: Duration = Duration::from_secs(5);
 
 /// The bounds for the pause between two checks of one keyspace, which is otherwise a quarter of its retention time.
 const PAUSE_MIN: Duration = Duration::from_secs(20);
 const PAUSE_MAX: Duration = Duration::from_secs(150);
 
-/// Returns the time between two checks of a range whose shard has `streams` streams. A jitter of up to 100%, derived from the id of the
-/// range, spreads the checks.
-pub(crate) fn pause(range: u64, streams: usize, retention: Duration) -> Duration {
-    let of_shard = PAUSE_OF_SHARD * u32::try_from(streams).unwrap_or(u32::MAX);
-    let least = (retention / 4).clamp(PAUSE_MIN, PAUSE_MAX).max(of_shard);
-    least + least * range.wrapping_mul(37).to_le_bytes()[0].into() / 256
+/// After this many checks in a row without a result, the chain counts as unreadable.
+const FAILURES_MIN: u32 = 2;
+
+/// What the checks have shown about one chain under this leader.
+#[derive(Default)]
+pub(crate) struct Evidence {
+    /// When the last successful check has begun, in milliseconds since 1970.
+    pub(crate) held_ms: Option<u64>,
+    /// The checks since then, and the error of the last one.
+    failures: u32,
+    error: String,
 }
 
-/// Checks that the store has the newest base and all later segments. The error names a missing object. `known` is the last base that the
-/// stream has uploaded, and `segments` is the number of its uploaded segments.
+impl Evidence {
+    pub(crate) fn holds(time_ms: u64) -> Self {
+        Self { held_ms: Some(time_ms), ..Self::default() }
+    }
+
+    pub(crate) fn fail(&mut self, error: &BackupError) {
+        self.failures = self.failures.saturating_add(1);
+        self.error = error.to_string();
+    }
+
+    /// Why the chain cannot be read back, if that keeps failing.
+    pub(crate) fn failure(&self) -> Option<String> {
+        (self.failures >= FAILURES_MIN).then(|| self.error.clone())
+    }
+
+    /// Returns the time between two checks of a range whose shard has `streams` streams. Until a check has succeeded, it is as short as
+    /// the shard permits. A jitter of up to 100%, derived from the id of the range, spreads the checks.
+    pub(crate) fn pause(&self, range: u64, streams: usize, retention: Duration) -> Duration {
+        let mut least = PAUSE_OF_SHARD * u32::try_from(streams).unwrap_or(u32::MAX);
+        if self.held_ms.is_some() && self.failures == 0 {
+            least = least.max((retention / 4).clamp(PAUSE_MIN, PAUSE_MAX));
+        }
+        least + least * range.wrapping_mul(37).to_le_bytes()[0].into() / 256
+    }
+}
+
+/// Checks that the store has the newest base and all later segments, and returns the number of segments in the store. The error names an
+/// object that is missing or refused. `known` is the last base that the stream has uploaded, and `segments` is the number of its uploaded
+/// segments. The `seed` selects a sample.
 #[cfg_attr(feature = "broken", broken::variants)]
 pub(crate) async fn check(
     io: &Io,
     directory: &Directory,
     known: BaseName,
     segments: u64,
-) -> Result<(), BackupError> {
-    // broken TrustsUploadedObjects: return Ok(());
+    seed: u64,
+) -> Result<u64, BackupError> {
+    // broken TrustsUploadedObjects: return Ok(segments);
     // A former leader may finish a later base at any time, and the earlier base may then expire. So a failure counts only if the newest
     // base is still the same afterwards.
     let base = newest_base(io, directory, known).await?;
-    let result = check_from(io, directory, base, segments).await;
+    let result = check_from(io, directory, base, segments, seed).await;
     if result.is_err() && newest_base(io, directory, known).await? != base {
-        Ok(())
+        Ok(segments)
     } else {
         result
     }
@@ -59,19 +93,32 @@ async fn check_from(
     directory: &Directory,
     base: BaseName,
     segments: u64,
-) -> Result<(), BackupError> {
+    seed: u64,
+) -> Result<u64, BackupError> {
     let mut head = Head::get(io, &directory.base(base)).await?;
     let mut parts = BTreeSet::new();
     while let Some(part) = unpack::<Part>(&mut head.parts, &head.name)? {
         parts.insert(directory.part(base.number, &part.hash));
     }
+    // Lifecycle rules move old and large objects first.
+    let oldest_part = parts.first().cloned();
     let mut next = base.number;
     let visit = |name: &str| {
         parts.remove(name);
         next += u64::from(name == directory.segment(next));
     };
     let after = base.number.checked_sub(1).map(|number| directory.segment(number));
-    io.list_all(&directory.data(), after, visit).await?;
+    io.list_all_filled(&directory.data(), after, visit).await?;
     let missing = parts.pop_first().or_else(|| (next < segments).then(|| directory.segment(next)));
-    missing.map_or(Ok(()), |name| Err(BackupError::missing(&name)))
+    if let Some(name) = missing {
+        return Err(BackupError::missing(&name));
+    }
+    let draw =
+        u64::from_le_bytes(*hash(&seed.to_le_bytes()).first_chunk().expect("a hash has 32 bytes"));
+    let sample =
+        draw.checked_rem(next - base.number).map(|later| directory.segment(base.number + later));
+    for name in oldest_part.iter().chain(&sample) {
+        io.peek(name).await?;
+    }
+    Ok(next)
 }

@@ -19,6 +19,8 @@ pub struct Status {
     pub gap_ms: Option<u64>,
     /// When this leader has last found the objects of the newest state in the store, since 1970.
     pub checked_ms: Option<u64>,
+    /// Why these objects cannot be read back, if that keeps failing.
+    pub unreadable: Option<String>,
     /// Whether the chain has reached a time that is far ahead of the wall clock. Until the clock catches up, the chain cannot be restored
     /// by time.
     pub has_future_times: bool,

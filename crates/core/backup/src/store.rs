@@ -21,12 +21,16 @@ pub enum StoreRequest {
     Create(String, Bytes),
     /// Reads an object.
     Get(String),
+    /// Reads only the first stored byte of an object, to see that the store would return it. One in an archive tier is listed, but refused.
+    Peek(String),
     /// Lists the first [`NAMES_MAX`] objects below a directory, at any depth.
     List {
         /// Without a final `/`.
         directory: String,
         /// If set, only the names after this full name are listed.
         after: Option<String>,
+        /// Whether to omit the objects for which the store has no bytes. No request creates such an object in a chain.
+        skips_empty: bool,
     },
     /// Lists the directories that are directly in a directory, and have objects. The empty name is the URL itself.
     Directories(String),
@@ -37,7 +41,7 @@ pub enum StoreRequest {
 /// The result of a [`StoreRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreReply {
-    /// A creation or a deletion has succeeded.
+    /// A creation, a peek or a deletion has succeeded.
     Done,
     /// The content of an object.
     Object(Bytes),

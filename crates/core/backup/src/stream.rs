@@ -10,6 +10,8 @@
 //!
 //! A base is the state at the end of a plan. It is written in the background, while later segments continue.
 
+mod checks;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,7 +56,7 @@ pub enum Action {
     Propose(ProtectRequest),
     /// Runs a coroutine, and passes its result to [`Streams::finish`](crate::Streams::finish) unless it was cancelled.
     Run(Purpose, Arc<Target>, Coroutine<Finished>),
-    /// Asks the catalog for new archives, because another cluster writes this one. The request may be lost.
+    /// Asks the catalog for new archives, because this one has another history of the keyspace. The request may be lost.
     Leave(ArchiveId),
     /// Logs that a new chain begins, for this reason.
     Log(&'static str),
@@ -76,8 +78,8 @@ enum Work {
     Segment(Result<Head, BackupError>),
     Base(Result<Head, BackupError>),
     Summary(Result<(), BackupError>),
-    /// The result of a presence check, with the wall-clock time at which the check began.
-    Check(Result<u64, BackupError>),
+    /// The wall-clock time at which a presence check began, and the number of segments that it has found.
+    Check(u64, Result<u64, BackupError>),
 }
 
 /// Runs one coroutine at a time, with pauses after failures.
@@ -169,7 +171,9 @@ pub(crate) struct Stream {
     planned_ms: Option<u64>,
     /// The applied index at which the stream last found nothing to do. The stream is idle until the index changes.
     settled: Option<u64>,
-    checked_ms: Option<u64>,
+    pub(crate) evidence: presence::Evidence,
+    /// The number of segments that the last check has found in the store.
+    listed: u64,
 }
 
 impl Stream {
@@ -193,7 +197,8 @@ impl Stream {
             complete_ms: 0,
             planned_ms: None,
             settled: None,
-            checked_ms: None,
+            evidence: presence::Evidence::default(),
+            listed: 0,
         }
     }
 
@@ -217,6 +222,8 @@ impl Stream {
 
     fn cancel(&mut self) {
         self.is_shared = false;
+        self.evidence = presence::Evidence::default();
+        self.listed = 0;
         self.segment.running = None;
         self.background.running = None;
         self.next_base = None;
@@ -275,6 +282,9 @@ impl Stream {
         };
         let mut visit =
             Visit { now, leader, state, view, wanted: &wanted, slots, actions: Vec::new() };
+        if self.has_seen_other_history(leader) {
+            visit.actions.push(Action::Leave(wanted.target.archive));
+        }
         if self.broken.is_some() || !self.has_wanted_chain() {
             self.begin_chain(&mut visit);
         } else if let Some(plan) = self.progress.plan {
@@ -291,23 +301,6 @@ impl Stream {
     fn has_new_clock_step(&self, leader: &Leader) -> bool {
         let Position { clock_step, seen_ms, .. } = self.progress.uploaded;
         ClockStep::after(clock_step, seen_ms, leader.time_ms) != clock_step
-    }
-
-    /// Begins to [check](presence) the objects of the chain, if the background lane is free. The range need not wake for that.
-    pub(crate) fn check(&mut self, time_ms: u64, slots: &mut TargetSlots) -> Option<Action> {
-        let Progress { chain, base, segments, .. } = self.progress;
-        let (wanted, base) = self.assignment.clone().zip(base)?;
-        if !self.has_wanted_chain()
-            || self.uses_background()
-            || !slots.background.acquire(self.range)
-        {
-            return None;
-        }
-        let directory = Directory::new(wanted.target.archive, &wanted.keyspace, chain);
-        let work = async move |io| {
-            Work::Check(presence::check(&io, &directory, base, segments).await.map(|()| time_ms))
-        };
-        Some(self.background.start(Purpose::Background, &wanted.target, Coroutine::new(1, work)))
     }
 
     fn read_row(&mut self, view: &View) -> Result<(), Error> {
@@ -618,11 +611,10 @@ impl Stream {
                 self.next_base = None;
                 result.map(|head| self.base_uploaded(&head))
             }
-            // A check that fails because the store is down delays no upload, so it is not recorded as an error. The time of the last
-            // successful check just stops advancing.
-            Work::Check(result) => {
+            // A failed check must not pause the uploads of its lane.
+            Work::Check(time_ms, result) => {
                 self.background.running = None;
-                result.map(|time_ms| self.checked_ms = Some(time_ms))
+                self.checked(time_ms, result)
             }
             Work::Summary(result) => {
                 assert!(self.next_summary().is_some(), "B1: a summary covers stored segments");
@@ -737,11 +729,13 @@ impl Stream {
             epoch: self.assignment.as_ref().map(|wanted| wanted.epoch),
             age_ms: behind_since_ms.map_or(0, |since_ms| time_ms.saturating_sub(since_ms)),
             revision: (base.is_some() && self.has_wanted_chain()).then_some(uploaded.revision),
-            error: self.segment.error().or_else(|| self.background.error()),
+            error: (self.segment.error().or_else(|| self.background.error()))
+                .or_else(|| self.evidence.failure()),
             is_failing: self.background.failures > 1,
             upload_ms: plan.map_or(0, |plan| time_ms.saturating_sub(plan.end.seen_ms)),
             gap_ms,
-            checked_ms: self.checked_ms,
+            checked_ms: self.evidence.held_ms,
+            unreadable: self.evidence.failure(),
             has_future_times: is_future(uploaded.seen_ms, time_ms),
         }
     }

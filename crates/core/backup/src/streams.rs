@@ -142,7 +142,7 @@ impl Streams {
             && actions.is_empty()
             && now
                 >= entry.checked_at
-                    + crate::presence::pause(range.0, streams, wanted.target.retention)
+                    + entry.stream.evidence.pause(range.0, streams, wanted.target.retention)
             && let Some(check) = entry.stream.check(leader.time_ms, slots)
         {
             entry.checked_at = now;

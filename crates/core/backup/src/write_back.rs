@@ -4,6 +4,9 @@
 //! So a second run continues an interrupted one. All puts of a transaction have the same lease. The keyspace refuses the transaction if
 //! that lease has ended, so no separate check of the lease is needed, which could be stale by the time of the write.
 //!
+//! It leaves *coordination state* as it is, and reports it: see [`WriteBack::belongs_to_others`]. An old lock would return to a client that
+//! has released it, beside its present holder.
+//!
 //! Caveat: it is not atomic, and may overwrite what clients write meanwhile.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -42,6 +45,8 @@ pub struct WriteBack {
     /// The keys that no round has compared yet. `None` after the last round.
     rest: Option<KeySpan>,
     deletes_newer: bool,
+    /// The prefixes under which a service keeps its sessions and locks.
+    reserved: &'static [&'static str],
     operations_max: usize,
     bytes_max: usize,
     old: VecDeque<Record>,
@@ -51,12 +56,19 @@ pub struct WriteBack {
 }
 
 impl WriteBack {
-    /// Begins to write back the keys of `span`. With `deletes_newer`, it also deletes the keys that the old state lacks.
+    /// Begins to write back the keys of `span`. With `deletes_newer`, it also deletes the keys that the old state lacks. It changes no key
+    /// with a `reserved` prefix.
     #[must_use]
-    pub fn new(span: KeySpan, deletes_newer: bool, limits: &keyspace::Limits) -> Self {
+    pub fn new(
+        span: KeySpan,
+        deletes_newer: bool,
+        reserved: &'static [&'static str],
+        limits: &keyspace::Limits,
+    ) -> Self {
         Self {
             rest: Some(span),
             deletes_newer,
+            reserved,
             operations_max: limits.max_txn_ops,
             // Leave half of the request limit for the encoding around the operations.
             bytes_max: limits.max_request_bytes / 2,
@@ -143,15 +155,15 @@ impl WriteBack {
             response.kvs.into_iter().map(|one| (one.key.clone(), one)).collect();
         let mut by_lease = BTreeMap::<i64, Vec<Request>>::new();
         let count = self.old.iter().take_while(|old| round.contains(&old.key())).count();
-        for old in self.old.drain(..count) {
+        for old in Vec::from_iter(self.old.drain(..count)) {
             let lease = old.lease.map_or(0, |lease| lease.0);
             let put =
                 PutRequest { key: old.key(), value: old.value(), lease, ..Default::default() };
-            if current
-                .remove(&put.key)
-                .is_some_and(|now| now.value == put.value && now.lease == lease)
-            {
+            let now = current.remove(&put.key);
+            if now.as_ref().is_some_and(|now| now.value == put.value && now.lease == lease) {
                 self.counts.unchanged += 1;
+            } else if self.belongs_to_others(&put.key, lease, now.map_or(0, |now| now.lease)) {
+                self.skip(&put.key);
             } else {
                 by_lease.entry(lease).or_default().push(Request::RequestPut(put));
             }
@@ -160,12 +172,37 @@ impl WriteBack {
             self.enqueue(puts);
         }
         if self.deletes_newer {
-            let delete =
-                |key| Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() });
-            self.enqueue(current.into_keys().map(delete));
+            let mut deletions = Vec::new();
+            for (key, now) in current {
+                if self.belongs_to_others(&key, 0, now.lease) {
+                    self.skip(&key);
+                } else {
+                    let delete = DeleteRangeRequest { key, ..Default::default() };
+                    deletions.push(Request::RequestDeleteRange(delete));
+                }
+            }
+            self.enqueue(deletions);
         }
         let end = self.rest.take().and_then(|rest| rest.end);
         self.rest = round.end.map(|start| KeySpan { start, end }).filter(|rest| !rest.is_empty());
+    }
+
+    /// Whether only its clients may change a key, which had the lease `old` and has the lease `present`. 0 stands for none.
+    ///
+    /// - It has a reserved prefix.
+    /// - It is in the queue of a lock or an election. etcd's server and clients end such a key with its lease in hexadecimal.
+    /// - Another lease has it now, so a client that still runs has taken it since. Patroni's leader is such a key.
+    fn belongs_to_others(&self, key: &[u8], old: i64, present: i64) -> bool {
+        self.reserved.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+            || (old != 0 && is_queued(key, old))
+            || (present != 0 && present != old)
+    }
+
+    fn skip(&mut self, key: &[u8]) {
+        self.counts.skipped += 1;
+        if self.counts.skipped_keys.len() < SKIPPED_KEYS_MAX {
+            self.counts.skipped_keys.push(mvcc::shown_key(key));
+        }
     }
 
     /// Divides operations into new transactions.
@@ -199,14 +236,16 @@ impl WriteBack {
     /// their lease they would never expire.
     pub fn lease_has_ended(&mut self) {
         for operation in self.transactions.pop_front().unwrap_or_default() {
-            self.counts.skipped += 1;
-            if let Request::RequestPut(put) = operation
-                && self.counts.skipped_keys.len() < SKIPPED_KEYS_MAX
-            {
-                self.counts.skipped_keys.push(mvcc::shown_key(&put.key));
+            if let Request::RequestPut(put) = operation {
+                self.skip(&put.key);
             }
         }
     }
+}
+
+fn is_queued(key: &[u8], lease: i64) -> bool {
+    let sign = if lease < 0 { "-" } else { "" };
+    key.ends_with(format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes())
 }
 
 #[cfg(test)]
@@ -232,7 +271,7 @@ mod tests {
     fn random_keys(random: &mut Pcg64, lease_max: i64) -> Keys {
         let count = [0, 10, 900][random.random_range(0..3)];
         let one = |_| {
-            let key = format!("{}/{}", random.random_range(0..3), random.random_range(0..300));
+            let key = format!("{}/k{}", random.random_range(0..3), random.random_range(0..300));
             let value = vec![0; [0, 1, 90, 500][random.random_range(0..4)]];
             entry(key.into(), value.into(), random.random_range(0..=lease_max))
         };
@@ -276,7 +315,7 @@ mod tests {
     ) -> BackupWrittenBack {
         let limits =
             keyspace::Limits { max_txn_ops: 5, max_request_bytes: 400, ..Default::default() };
-        let mut work = WriteBack::new(span.clone(), deletes_newer, &limits);
+        let mut work = WriteBack::new(span.clone(), deletes_newer, &["sessions/"], &limits);
         let mut records =
             old.values().map(|one| Record::decode(one.encode_to_vec().into()).unwrap());
         loop {
@@ -310,7 +349,7 @@ mod tests {
             let deletes_newer: bool = random.random();
             let mut old = random_keys(random, ENDED_LEASE);
             old.retain(|key, _| span.contains(key));
-            let mut current = random_keys(random, ENDED_LEASE - 1);
+            let mut current = random_keys(random, 0);
 
             let mut expected = current.clone();
             expected
@@ -333,5 +372,31 @@ mod tests {
             assert_eq!(run(&old, &mut current, &span, deletes_newer), counts, "seed {seed}");
             assert_eq!(current, expected, "seed {seed}");
         }
+    }
+
+    #[test]
+    fn locks_sessions_and_the_keys_of_other_leases_stay_as_they_are() {
+        let keys = |all: &[(&'static str, &'static str, i64)]| -> Keys {
+            all.iter().map(|&(key, value, lease)| entry(key.into(), value.into(), lease)).collect()
+        };
+        let registered = ("services/a", "up", 26);
+        let mut current = keys(&[
+            ("leader", "b", 27),
+            ("lock/1b", "", 27),
+            ("sessions/locks/x", "b", 0),
+            ("sessions/locks/y", "b", 0),
+        ]);
+        let old = keys(&[
+            ("election/-3", "a", -3),
+            ("leader", "a", 26),
+            ("lock/1a", "", 26),
+            ("sessions/locks/x", "a", 0),
+            registered,
+        ]);
+        let mut expected = current.clone();
+        expected.extend(keys(&[registered]));
+        let counts = run(&old, &mut current, &KeySpan::all(), true);
+        assert_eq!(current, expected);
+        assert_eq!((counts.written, counts.deleted, counts.skipped), (1, 0, 6));
     }
 }

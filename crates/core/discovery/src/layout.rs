@@ -34,6 +34,9 @@ pub const CHECKER: &str = "/consul/checker";
 /// The prefixes that a [`State`](crate::State) contains. It must be loaded in this order, because each refers to the earlier ones.
 pub const OF_STATE: [&str; 5] = [NODES, SERVICES, SESSIONS, LOCKS, CHECKER];
 
+/// The prefixes of the keys that say who holds something now. An earlier value of them must never return.
+pub const OF_OWNERS: [&str; 3] = [SESSIONS, LOCKS, CHECKER];
+
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'/').add(b'%').add(b' ');
 
 fn part(text: &str) -> impl std::fmt::Display {

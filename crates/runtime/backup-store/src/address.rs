@@ -228,8 +228,10 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), RequestError> 
         StoreRequest::Delete(names) if names.len() > NAMES_MAX => {
             return Err(RequestError::TooManyNames);
         }
-        StoreRequest::Create(name, _) | StoreRequest::Get(name) => is_name(name),
-        StoreRequest::List { directory, after } => {
+        StoreRequest::Create(name, _) | StoreRequest::Get(name) | StoreRequest::Peek(name) => {
+            is_name(name)
+        }
+        StoreRequest::List { directory, after, .. } => {
             is_directory(directory) && after.as_deref().is_none_or(is_name)
         }
         StoreRequest::Directories(directory) => is_directory(directory),

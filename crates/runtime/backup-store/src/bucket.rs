@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use backup::store::{Location, NAMES_MAX, StoreError, StoreReply, StoreRequest, StoreResult};
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use futures_util::{StreamExt, stream};
 use object_store::list::{PaginatedListOptions, PaginatedListResult, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{Error, GetOptions, ObjectStore, PutMode, RetryConfig};
+use random::Backoff;
 
 use crate::address::{BucketAddress, Provider, Setting, is_endpoint_setting, is_name, prefix_of};
 use crate::error::LocationError;
@@ -21,6 +23,9 @@ use crate::{envelope, secrets};
 const DIRECTORIES_BYTES_MAX: usize = 32 << 20;
 /// The number of directories that one request checks for objects at a time.
 const CHECKS_MAX: usize = 8;
+/// How often a page is requested from a busy store, and the pauses between.
+const PAGE_ATTEMPTS: u32 = 5;
+const PAGE_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(1));
 
 /// What a client needs from files and from the environment. It contains secrets.
 #[derive(PartialEq, Eq)]
@@ -28,6 +33,8 @@ pub(crate) struct Access {
     /// Later ones override earlier ones.
     settings: Vec<Setting>,
     ca_pem: Option<Vec<u8>>,
+    /// The contents of the key files that the settings name. The client reads them only once, so a new key needs a new client.
+    named_files: Vec<Vec<u8>>,
 }
 
 impl Access {
@@ -39,7 +46,8 @@ impl Access {
         let mut settings = secrets::read_credentials(address.provider, &location.credentials_file)?;
         settings.extend_from_slice(&address.settings);
         let ca_pem = address.ca_file.as_ref().map(|path| secrets::read_text("ca_file", path));
-        Ok(Self { settings, ca_pem: ca_pem.transpose()?.map(String::into_bytes) })
+        let named_files = secrets::read_named_files(&settings)?;
+        Ok(Self { settings, ca_pem: ca_pem.transpose()?.map(String::into_bytes), named_files })
     }
 
     /// Refuses a key of KMS that would encrypt nothing.
@@ -139,9 +147,11 @@ impl Bucket {
             StoreRequest::Get(name) => {
                 self.get(&name, object_bytes_max).await.map(StoreReply::Object)
             }
-            StoreRequest::List { directory, after } => {
-                self.list(&directory, after.as_deref(), NAMES_MAX).await.map(StoreReply::Names)
-            }
+            StoreRequest::Peek(name) => self.peek(&name).await,
+            StoreRequest::List { directory, after, skips_empty } => self
+                .list(&directory, after.as_deref(), NAMES_MAX, skips_empty)
+                .await
+                .map(StoreReply::Names),
             StoreRequest::Directories(directory) => {
                 self.directories(&directory).await.map(StoreReply::Names)
             }
@@ -191,14 +201,30 @@ impl Bucket {
         }
     }
 
+    async fn peek(&self, name: &str) -> StoreResult {
+        let options = GetOptions { range: Some((0..1).into()), ..GetOptions::default() };
+        match self.client.get_opts(&self.key(name).into(), options).await {
+            Ok(_) => Ok(StoreReply::Done),
+            Err(error) if is_missing(&error) => Err(StoreError::NotFound),
+            Err(error) => Err(failed(&error)),
+        }
+    }
+
+    /// Retries while the store is busy. One listing can take thousands of pages, and its caller could only begin again with the first.
     async fn page(
         &self,
         directory: &str,
         options: &PaginatedListOptions,
     ) -> Result<PaginatedListResult, StoreError> {
         let prefix = self.key(&prefix_of(directory));
-        let page = self.client.list_paginated(Some(&prefix), options.clone()).await;
-        let mut page = page.map_err(|error| failed(&error))?;
+        let mut failures = 0;
+        let mut page = loop {
+            match self.client.list_paginated(Some(&prefix), options.clone()).await {
+                Err(error) if is_busy(&error) && failures + 1 < PAGE_ATTEMPTS => failures += 1,
+                page => break page.map_err(|error| failed(&error))?,
+            }
+            tokio::time::sleep(PAGE_BACKOFF.after_failures(failures)).await;
+        };
         page.page_token = page.page_token.filter(|token| !token.is_empty());
         self.is_known_to_exist.store(true, Ordering::Relaxed);
         Ok(page)
@@ -209,6 +235,7 @@ impl Bucket {
         directory: &str,
         after: Option<&str>,
         count_max: usize,
+        skips_empty: bool,
     ) -> Result<Vec<String>, StoreError> {
         let mut options = PaginatedListOptions {
             offset: after.map(|name| self.key(name)),
@@ -222,9 +249,10 @@ impl Bucket {
                 let Some(name) = self.name_in(directory, &object.location) else { continue };
                 // Some tools mark a directory with an empty object whose name ends with `/`. The listed path has lost that `/`, so a get
                 // tells such a marker from a real empty object.
-                let is_marker = object.size == 0
-                    && self.get(name, REPLY_BYTES_MAX).await == Err(StoreError::NotFound);
-                if !is_marker && after.is_none_or(|after| name > after) {
+                let is_skipped = object.size == 0
+                    && (skips_empty
+                        || self.get(name, REPLY_BYTES_MAX).await == Err(StoreError::NotFound));
+                if !is_skipped && after.is_none_or(|after| name > after) {
                     names.push(name.to_owned());
                 }
             }
@@ -272,7 +300,7 @@ impl Bucket {
     }
 
     async fn without_empty(&self, directories: Vec<String>) -> Result<Vec<String>, StoreError> {
-        let check = |name: String| async move { (self.list(&name, None, 1).await, name) };
+        let check = |name: String| async move { (self.list(&name, None, 1, false).await, name) };
         let mut checks = stream::iter(directories).map(check).buffered(CHECKS_MAX);
         let mut names = Vec::new();
         while let Some((objects, name)) = checks.next().await {
@@ -307,6 +335,11 @@ fn cause(error: &Error) -> Option<&Cause> {
 fn is_missing(error: &Error) -> bool {
     let Some(Cause::Refused { status, code }) = cause(error) else { return false };
     matches!((status.as_u16(), code.as_deref()), (404, Some("NoSuchKey" | "BlobNotFound")))
+}
+
+/// Whether the store asks for another attempt, as S3 does with `SlowDown` and `InternalError`.
+fn is_busy(error: &Error) -> bool {
+    matches!(cause(error), Some(Cause::Refused { status, .. }) if matches!(status.as_u16(), 429 | 500 | 502..=504))
 }
 
 /// Whether the error means that the object already exists. The status 409 is not enough, because S3 also returns it for a concurrent put,

@@ -73,11 +73,16 @@ impl<'a> Directory<'a> {
         let reply = match request {
             StoreRequest::Create(name, object) => return self.create(&name, &object),
             StoreRequest::Get(name) => return self.get(&name, object_bytes_max),
-            StoreRequest::List { directory, after } => StoreReply::Names(self.list(
-                &prefix_of(&directory),
-                &after.unwrap_or_default(),
-                NAMES_MAX,
-            )?),
+            StoreRequest::Peek(name) => return self.peek(&name),
+            StoreRequest::List { directory, after, skips_empty } => {
+                let after = after.unwrap_or_default();
+                StoreReply::Names(self.list(
+                    &prefix_of(&directory),
+                    &after,
+                    NAMES_MAX,
+                    skips_empty,
+                )?)
+            }
             StoreRequest::Directories(directory) => {
                 StoreReply::Names(self.directories(&directory)?)
             }
@@ -160,23 +165,35 @@ impl<'a> Directory<'a> {
     }
 
     fn get(&self, name: &str, bytes_max: usize) -> io::Result<StoreResult> {
-        let path = self.root.join(name);
-        let metadata = if_present(fs::symlink_metadata(&path))?;
-        let Some(metadata) = metadata.filter(fs::Metadata::is_file) else {
-            return Ok(Err(StoreError::NotFound));
-        };
-        if metadata.len() > bytes_max as u64 {
+        let Some(bytes) = self.bytes_of(name)? else { return Ok(Err(StoreError::NotFound)) };
+        if bytes > bytes_max as u64 {
             return Ok(Err(envelope::too_large(bytes_max)));
         }
-        let Some(file) = if_present(File::open(path))? else {
+        let Some(file) = if_present(File::open(self.root.join(name)))? else {
             return Ok(Err(StoreError::NotFound));
         };
-        let mut file = file.take(metadata.len());
+        let mut file = file.take(bytes);
         let mut object = Vec::new();
         while file.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut object)? > 0 {
             self.progress.record();
         }
         Ok(Ok(StoreReply::Object(object.into())))
+    }
+
+    fn peek(&self, name: &str) -> io::Result<StoreResult> {
+        // Opening a pipe would block.
+        if self.bytes_of(name)?.is_none() {
+            return Ok(Err(StoreError::NotFound));
+        }
+        File::open(self.root.join(name))?.read_exact(&mut [0])?;
+        Ok(Ok(StoreReply::Done))
+    }
+
+    /// The size of an object, or `None` if it does not exist.
+    fn bytes_of(&self, name: &str) -> io::Result<Option<u64>> {
+        let metadata = if_present(fs::symlink_metadata(self.root.join(name)))?;
+        self.progress.record();
+        Ok(metadata.filter(fs::Metadata::is_file).map(|metadata| metadata.len()))
     }
 
     /// Returns the whole names in one directory. Those of directories end with `/`, so they sort like the names below them.
@@ -200,7 +217,13 @@ impl<'a> Directory<'a> {
 
     /// Returns the first `count_max` names after `after`, in order. It reads only the directories that this page needs, and sorts only the
     /// page.
-    fn list(&self, prefix: &str, after: &str, count_max: usize) -> io::Result<Vec<String>> {
+    fn list(
+        &self,
+        prefix: &str,
+        after: &str,
+        count_max: usize,
+        skips_empty: bool,
+    ) -> io::Result<Vec<String>> {
         let is_needed = |name: &String| {
             name.as_str() > after || (name.ends_with('/') && after.starts_with(name))
         };
@@ -211,7 +234,7 @@ impl<'a> Directory<'a> {
         {
             if name.is_empty() || name.ends_with('/') {
                 pending.extend(self.entries(&name)?.into_iter().filter(is_needed).map(Reverse));
-            } else {
+            } else if !skips_empty || self.bytes_of(&name)? > Some(0) {
                 names.push(name);
             }
         }
@@ -223,7 +246,7 @@ impl<'a> Directory<'a> {
         for entry in self.entries(&prefix_of(directory))? {
             // A crash can leave an empty directory.
             if let Some(name) = entry.strip_suffix('/')
-                && !self.list(&entry, "", 1)?.is_empty()
+                && !self.list(&entry, "", 1, false)?.is_empty()
             {
                 names.push(name.to_owned());
             }

@@ -85,6 +85,9 @@ impl fmt::Display for Failure {
                 }
                 f.write_str(match (status.as_u16(), code.as_deref()) {
                     (_, Some("RequestTimeTooSkewed")) => ": check the clock",
+                    (_, Some("InvalidObjectState" | "BlobArchived")) => {
+                        ": the object is in an archive tier, so exclude backups from that lifecycle rule"
+                    }
                     (300..=399, _) | (_, Some("AuthorizationHeaderMalformed")) => {
                         ": check the region and the endpoint"
                     }

@@ -4,7 +4,7 @@
 //! key and the credentials (`secrets`), puts the object into an `envelope`, and goes to the `bucket` or the `directory` that its
 //! URL names (`address`). `docs/reference/object-stores.md` describes URLs, credentials and the envelope.
 //!
-//! Nothing here retries a failed request. The caller does, so that the simulator can test it.
+//! The caller retries a failed request, so that the simulator can test it. Only the pages of a listing are retried here.
 
 mod address;
 mod bucket;

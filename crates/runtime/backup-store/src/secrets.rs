@@ -89,6 +89,20 @@ pub(crate) fn read_credentials(
         .map_err(|fault| LocationError::InvalidCredentials { path: path.to_owned(), fault })
 }
 
+/// Returns the contents of the files with Google's credentials that these settings name.
+pub(crate) fn read_named_files(settings: &[Setting]) -> Result<Vec<Vec<u8>>, LocationError> {
+    const NAMES: [&str; 3] =
+        ["google_application_credentials", "google_service_account", "google_service_account_path"];
+    let named = settings.iter().filter(|(name, _)| NAMES.contains(&name.as_str()));
+    let read = |(_, path): &Setting| {
+        const WHAT: &str = "key file of the service account";
+        let path = std::path::absolute(path)
+            .map_err(|cause| LocationError::NoFile { what: WHAT, cause })?;
+        read_file(WHAT, &path.to_string_lossy())
+    };
+    named.map(read).collect()
+}
+
 /// The setting for the key of a Google service account. Its value is JSON, usually with several lines.
 const GOOGLE_KEY: &str = "google_service_account_key";
 

@@ -46,6 +46,10 @@ fn silent_server(directory: &TempDir) -> (TcpListener, Location) {
 
 /// Returns the error of a request whose server sends these responses, each of which begins with its status.
 fn error_after(request: StoreRequest, responses: &[&str]) -> StoreError {
+    result_after(request, responses).unwrap_err()
+}
+
+fn result_after(request: StoreRequest, responses: &[&str]) -> StoreResult {
     let directory = tempdir().unwrap();
     let (listener, location) = silent_server(&directory);
     let responses: Vec<String> = responses.iter().map(|text| format!("HTTP/1.0 {text}")).collect();
@@ -58,7 +62,7 @@ fn error_after(request: StoreRequest, responses: &[&str]) -> StoreError {
             let _closed = std::io::copy(&mut stream, &mut std::io::sink());
         }
     });
-    run(&location, request).unwrap_err()
+    run(&location, request)
 }
 
 #[track_caller]
@@ -138,6 +142,44 @@ fn responses_of_other_servers_are_failures_and_not_shown() {
 }
 
 #[test]
+fn a_busy_store_is_asked_again_for_the_same_page() {
+    let busy = "503 X\r\n\r\n<Code>SlowDown</Code>";
+    let page = |rest: &str| format!("200 OK\r\n\r\n<ListBucketResult>{rest}</ListBucketResult>");
+    let object = |name: &str| {
+        format!(
+            "<Contents><Key>{name}</Key><Size>9</Size><LastModified>2027-01-01T00:00:00Z</LastModified></Contents>"
+        )
+    };
+    let first = page(&(object("a") + "<NextContinuationToken>t</NextContinuationToken>"));
+    let list = || StoreRequest::List { directory: String::new(), after: None, skips_empty: false };
+    let listed = result_after(list(), &[&first, busy, busy, &page(&object("b"))]);
+    assert_eq!(listed, Ok(StoreReply::Names(vec!["a".to_owned(), "b".to_owned()])));
+    assert_failed(&error_after(list(), &[busy; 5]), "SlowDown");
+}
+
+#[test]
+fn an_object_in_an_archive_tier_is_a_failure_with_its_cause() {
+    let archived = "403 X\r\n\r\n<Code>InvalidObjectState</Code>";
+    assert_failed(&error_after(StoreRequest::Peek("a".to_owned()), &[archived]), "archive tier");
+}
+
+#[test]
+fn a_rotated_key_of_google_needs_a_new_client() {
+    let directory = tempdir().unwrap();
+    let [key, credentials_file] =
+        ["key.json", "credentials"].map(|name| format!("{}/{name}", directory.path().display()));
+    fs::write(&credentials_file, format!("GOOGLE_APPLICATION_CREDENTIALS={key}")).unwrap();
+    let location =
+        Location { url: "gs://bucket".to_owned(), credentials_file, ..Location::default() };
+    let Ok(Address::Bucket(address)) = Address::of(&location) else { panic!() };
+    let [old, same, new] = ["old", "old", "new"].map(|content| {
+        fs::write(&key, content).unwrap();
+        Access::read(&address, &location).unwrap()
+    });
+    assert!(old == same && old != new);
+}
+
+#[test]
 fn a_huge_object_is_not_downloaded() {
     assert_eq!(
         error_after(get(), &["200 OK\r\nContent-Length: 9000000000\r\n\r\n"]),
@@ -177,7 +219,10 @@ fn files_are_private_and_remainders_of_crashes_do_no_harm() {
     }
     let only = |name: &str| Ok(StoreReply::Names(vec![name.to_owned()]));
     assert_eq!(
-        run(&location, StoreRequest::List { directory: String::new(), after: None }),
+        run(
+            &location,
+            StoreRequest::List { directory: String::new(), after: None, skips_empty: false }
+        ),
         only("a/b")
     );
     assert_eq!(run(&location, StoreRequest::Directories(String::new())), only("a"));

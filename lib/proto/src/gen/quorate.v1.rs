@@ -361,7 +361,7 @@ pub struct BackupWrittenBack {
     /// The number of deleted newer keys.
     #[prost(uint64, tag = "3")]
     pub deleted: u64,
-    /// The number of keys that were skipped, because their lease has ended.
+    /// The number of keys that were skipped: locks, sessions, and those with an ended or another lease.
     #[prost(uint64, tag = "4")]
     pub skipped: u64,
     /// Up to 20 of these keys, shortened and escaped.

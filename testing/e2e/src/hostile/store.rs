@@ -52,7 +52,7 @@ pub(super) fn forge(url: &str, forgery: Forgery) -> Result<()> {
     };
     let mut all = Vec::new();
     for directory in names(StoreRequest::Directories(String::new()))? {
-        all.extend(names(StoreRequest::List { directory, after: None })?);
+        all.extend(names(StoreRequest::List { directory, after: None, skips_empty: false })?);
     }
     let base = all.into_iter().rfind(|name| name.contains("/bases/")).context("no base")?;
     let (chain, file) = base.split_once("/bases/").context("no chain")?;

@@ -323,7 +323,7 @@ pub(crate) fn restored_text(state: &pb::BackupRestored) -> String {
     if *skipped > 0 {
         let more = if *skipped > skipped_keys.len() as u64 { ", ..." } else { "" };
         text += &format!(
-            "Skipped {skipped} whose lease has ended: {}{more}\n",
+            "Skipped {skipped} that belong to a lock, a session, or an ended or another lease: {}{more}\n",
             skipped_keys.join(", ")
         );
     }

@@ -404,8 +404,52 @@ fn an_idle_keyspace_notices_deleted_objects_and_uploads_its_state_again() {
         assert_newest(&mut world);
         let status = world.streams.status(RANGE, world.time_ms()).unwrap();
         assert_eq!(status.gap_ms.is_none(), deleted == "nothing", "{deleted}");
-        assert_eq!(status.checked_ms.is_some(), deleted == "nothing", "{deleted}");
+        assert!(status.checked_ms.is_some() && status.unreadable.is_none(), "{deleted}");
     }
+}
+
+#[test]
+fn an_emptied_segment_counts_as_lost() {
+    let mut world = World::with(1, Limits::default());
+    for key in ["first", "second"] {
+        world.put(key);
+        world.idle(3);
+    }
+    let mut objects = world.store.objects.iter_mut();
+    objects.find(|(name, _)| name.contains("/data/000000000001")).unwrap().1.clear();
+    world.idle(300);
+    assert_newest(&mut world);
+}
+
+#[test]
+fn a_backup_that_the_store_does_not_return_is_reported_until_it_does() {
+    for unreadable in ["/", "/bases/", "/data/", "-part-"] {
+        let mut world = World::new(1);
+        world.busy(5);
+        world.epoch += 1;
+        world.assign();
+        world.idle(20);
+        let status = |world: &World| world.streams.status(RANGE, world.time_ms()).unwrap();
+        assert!(status(&world).checked_ms.is_some(), "the first check comes soon");
+        world.unreadable = Some(unreadable);
+        world.idle(320);
+        assert!(status(&world).unreadable.is_some_and(|error| error.contains(unreadable)));
+        world.unreadable = None;
+        world.idle(20);
+        assert_eq!((status(&world).error, status(&world).gap_ms), (None, None));
+    }
+}
+
+#[test]
+fn an_idle_keyspace_notices_that_its_disks_have_gone_back() {
+    let mut later = World::with(3, Limits::default());
+    later.put("lost");
+    later.idle(20);
+    let mut earlier = World::with(3, Limits::default());
+    earlier.store = later.store.clone();
+    earlier.elect();
+    earlier.idle(20);
+    assert!(earlier.asks_to_leave && !later.asks_to_leave);
 }
 
 /// The most objects besides the base that a restore reads, for the last moments before each summary and the end.
@@ -441,7 +485,11 @@ fn a_restore_after_a_day_reads_at_most_50_objects() {
 
 #[test]
 fn every_variant_is_caught() {
-    let variants: [(_, fn(u64)); 16] = [
+    let variants: [(_, fn(u64)); 18] = [
+        ("DropsErrorOfCheck", |_| {
+            a_backup_that_the_store_does_not_return_is_reported_until_it_does()
+        }),
+        ("IgnoresLaterSegments", |_| an_idle_keyspace_notices_that_its_disks_have_gone_back()),
         ("ExpiresByWallClock", |_| a_clock_that_is_ahead_for_a_moment_erases_nothing()),
         ("TrustsFutureCommitTimes", |_| the_times_after_a_clock_was_ahead_are_refused()),
         ("TrustsUploadedObjects", |_| {

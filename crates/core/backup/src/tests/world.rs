@@ -68,6 +68,8 @@ pub(super) struct World {
     pub(super) failures: f64,
     /// The store refuses to create the objects whose names contain this text.
     pub(super) refused: Option<&'static str>,
+    /// The store refuses to return the objects whose names contain this text.
+    pub(super) unreadable: Option<&'static str>,
     /// Failed requests that take effect later.
     late: Vec<StoreRequest>,
     /// During a transfer of the leadership: the requests that wait for the next leader.
@@ -124,6 +126,7 @@ impl World {
             store: MemoryStore::default(),
             failures: 0.0,
             refused: None,
+            unreadable: None,
             late: Vec::new(),
             waiting: None,
             sent: Vec::new(),
@@ -269,7 +272,13 @@ impl World {
 
     fn effect(&mut self, effect: Effect) -> EffectResult {
         let Effect::Store(request) = effect else { return EffectResult::Continue };
-        let is_refused = matches!(&request, StoreRequest::Create(name, _) if self.refused.is_some_and(|text| name.contains(text)));
+        let is_refused = match &request {
+            StoreRequest::Create(name, _) => self.refused.is_some_and(|text| name.contains(text)),
+            StoreRequest::Get(name) | StoreRequest::Peek(name) => {
+                self.unreadable.is_some_and(|text| name.contains(text))
+            }
+            _ => false,
+        };
         if !is_refused && !self.rng.random_bool(self.failures) {
             return EffectResult::Store(self.store.execute(request));
         }

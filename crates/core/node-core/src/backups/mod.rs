@@ -256,7 +256,7 @@ impl<E: Engine> Shard<E> {
     }
 
     fn leave_archive(&mut self, now: Duration, archive: ArchiveId) {
-        tracing::warn!(%archive, "another cluster writes this archive, so the backups continue in a new one");
+        tracing::warn!(%archive, "this archive has another history, so the backups continue in a new one");
         let change = BackupChange {
             action: BackupAction::Leave.into(),
             archive: Some(archive.0),

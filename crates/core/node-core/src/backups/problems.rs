@@ -17,6 +17,7 @@ const RUNBOOK: &str = "see \"A backup is behind\" in docs/guides/runbooks.md";
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Trouble {
     Behind,
+    Unreadable,
     NoBase,
     FutureTimes,
     Gap,
@@ -38,6 +39,8 @@ fn trouble(time_ms: u64, wanted: &Assignment, status: &Status) -> Option<Trouble
         || status.is_failing
     {
         Some(Trouble::Behind)
+    } else if status.unreadable.is_some() {
+        Some(Trouble::Unreadable)
     } else if status.has_future_times {
         Some(Trouble::FutureTimes)
     } else {
@@ -71,6 +74,9 @@ pub(super) fn of_streams<'a>(
         let reason = error.as_deref().unwrap_or("the upload takes long");
         let what = match trouble {
             Trouble::Behind => format!("is behind: {reason}"),
+            Trouble::Unreadable => {
+                format!("cannot be read back, so a restore would fail: {reason}")
+            }
             Trouble::NoBase => format!("has no current full backup yet: {reason}"),
             Trouble::FutureTimes => {
                 "has times in the future, so it can be restored only by revision".to_owned()

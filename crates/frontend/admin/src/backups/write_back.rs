@@ -33,7 +33,12 @@ pub(super) async fn run(
     let mut result = restored(&keyspace.name, &resolved);
 
     let span = KeySpan::prefix(&request.prefix);
-    let mut work = WriteBack::new(span.clone(), request.delete_newer, &context.api.config.limits);
+    let mut work = WriteBack::new(
+        span.clone(),
+        request.delete_newer,
+        &discovery::layout::OF_OWNERS,
+        &context.api.config.limits,
+    );
     let (sender, pages) = mpsc::channel(1);
     let limits = open.store.limits;
     let read = open.store.run(async move |io| {

@@ -125,7 +125,7 @@ fn a_mistake_is_undone_through_every_node() {
             let line = format!("{write_back} --endpoints={}", server.settings.client_url());
             secure.prints(
                 &line,
-                "2 written, 1 unchanged, 0 deleted\nSkipped 1 whose lease has ended",
+                "2 written, 1 unchanged, 0 deleted\nSkipped 1 that belong to a lock, a session, or an ended or another lease",
             )?;
             assert_eq!(secure.keys("shop")?, "p/a 1 p/live 1 p/new 2 p/z 1 q 2");
         }

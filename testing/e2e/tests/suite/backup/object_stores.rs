@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use backup::store::StoreReply::{Done, Names, Object};
-use backup::store::StoreRequest::{Create, Delete, Directories, Get, List};
+use backup::store::StoreRequest::{Create, Delete, Directories, Get, List, Peek};
 use backup::store::{Location, NAMES_MAX, StoreError, StoreRequest, StoreResult, Stores};
 use backup_store::RealStores;
 use bytes::Bytes;
@@ -61,7 +61,11 @@ impl Store {
     }
 
     fn list(&self, directory: &str, after: Option<&str>) -> StoreResult {
-        self.run(List { directory: directory.to_owned(), after: after.map(str::to_owned) })
+        self.run(List {
+            directory: directory.to_owned(),
+            after: after.map(str::to_owned),
+            skips_empty: false,
+        })
     }
 
     #[track_caller]
@@ -70,7 +74,8 @@ impl Store {
         let requests = [
             Create(name(), Bytes::new()),
             Get(name()),
-            List { directory: name(), after: None },
+            Peek(name()),
+            List { directory: name(), after: None, skips_empty: false },
             Directories(name()),
             Delete(vec![name()]),
         ];
@@ -86,18 +91,25 @@ fn names(names: &[impl ToString]) -> StoreResult {
     Ok(Names(names.iter().map(ToString::to_string).collect()))
 }
 
-/// The store must contain only the foreign files `foreign` and `a/README`.
-fn conforms(store: &Store) -> Result<()> {
+/// The store must contain only the foreign files `foreign` and `a/README`. `put` writes a file as another program would.
+fn conforms(store: &Store, mut put: impl FnMut(&str, &str) -> Result<()>) -> Result<()> {
     lists_and_deletes(store);
+    put("emptied/1", "")?;
     creates_once(store);
     encrypts(store)?;
     let mut rng = Rng::new(1, 1);
     let large: Bytes = (0..1 << 20).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
     for (name, content) in [("large", large), ("empty", Bytes::new())] {
         assert_eq!(store.run(Get(name.into())), Err(StoreError::NotFound));
+        assert_eq!(store.run(Peek(name.into())), Err(StoreError::NotFound));
         store.run(Create(name.into(), content.clone()))?;
+        assert_eq!(store.run(Peek(name.into())), Ok(Done));
         assert!(store.run(Get(name.into()))? == Object(content));
     }
+    store.create(&["emptied/2"]);
+    assert_eq!(store.list("emptied", None), names(&["emptied/1", "emptied/2"]));
+    let filled = List { directory: "emptied".to_owned(), after: None, skips_empty: true };
+    assert_eq!(store.run(filled), names(&["emptied/2"]));
     assert!(matches!(store.run(Get("foreign".into())), Err(StoreError::Invalid(_))));
     Ok(())
 }
@@ -160,16 +172,17 @@ fn lists_in_pages(store: &Store) {
 #[test]
 fn a_directory_conforms() -> Result<()> {
     let root = tempfile::tempdir()?;
-    let put = |name: &str| {
+    let write = |name: &str, content: &str| {
         let path = root.path().join(name);
         fs::create_dir_all(path.with_file_name(""))?;
-        fs::write(path, "text")
+        Ok(fs::write(path, content)?)
     };
+    let put = |name: &str| write(name, "text");
     let url = format!("file://{}", root.path().display());
     let store = Store::new(Location { url: url.clone(), ..Location::default() });
     put("foreign")?;
     put("a/README")?;
-    conforms(&store)?;
+    conforms(&store, write)?;
     for name in many_names() {
         put(&name)?;
     }
@@ -192,7 +205,7 @@ fn an_s3_server_conforms() -> Result<()> {
     });
     server.put("x/y/foreign", "text")?;
     server.put("x/y/a/README", "text")?;
-    conforms(&store)?;
+    conforms(&store, |name, content| server.put(&format!("x/y/{name}"), content))?;
     let store = store.at(&server.url(""));
     store.create(&many_names());
     server.put("many/0/README", "text")?;
