@@ -148,6 +148,12 @@ groups:
         annotations:
           summary: "A member has started with a new or an older data directory, and others refuse it. See `quorate status`."
           runbook: runbooks.md#members-have-lost-their-data-and-have-started-again
+      - alert: QuorateSecondHistory
+        expr: max by (kind) (quorate_problems{job="quorate",kind="second_history"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The backup has writes that the cluster lacks: its disks have gone back, or a copy of them runs. See `quorate status`."
+          runbook: runbooks.md#the-backup-has-a-second-history
       - alert: QuorateWrongAddress
         expr: max by (kind) (quorate_problems{job="quorate",kind="wrong_address"}) > 0
         for: 1m

@@ -31,6 +31,12 @@ const CHANGES: &[(ClusterVersion, &str)] = &[
     ),
     (ClusterVersion::SECOND, "the cluster remembers the backup targets that it has left"),
     (ClusterVersion::SECOND, "a keyspace can advertise the URLs of a load balancer"),
+    (
+        ClusterVersion::SECOND,
+        "all keyspaces begin new timelines if a backup shows a second history",
+    ),
+    (ClusterVersion::SECOND, "a backup names the former source of its keyspace"),
+    (ClusterVersion::SECOND, "a copy or a restore shows why its last attempt has failed"),
 ];
 
 /// The range of this release. It must include the newest version of the previous release.

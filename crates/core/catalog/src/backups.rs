@@ -152,7 +152,7 @@ pub enum BackupAction {
     Disable = 1,
     /// Begins new chains, for example after objects were lost.
     Full = 2,
-    /// Switches to new archives, because a clone of the cluster writes to the given archive. Only nodes ask for this.
+    /// Switches to new archives, because the given archive has a second history. Only nodes ask for this.
     Leave = 3,
     /// Sets [`KeyspaceBackup::needs_encryption`], until the backup of that keyspace is disabled.
     RequireEncryption = 4,
@@ -356,14 +356,17 @@ impl Backups {
             }
             description.split_at.push(range.start);
         }
-        let follow = catalog.job(keyspace.follow_job)?.and_then(|job| {
+        let is_following = keyspace.follow_job != 0;
+        let job = if is_following { keyspace.follow_job } else { keyspace.retiring_job };
+        let follow = catalog.job(job)?.and_then(|job| {
             let migration::Follow { source, identity, source_settings, .. } =
                 job.follow()?.record.clone();
-            Some(
-                migration::Follow { source, identity, source_settings, ..Default::default() }
-                    .encode_to_vec()
-                    .into(),
-            )
+            let mut record =
+                migration::Follow { source, identity, source_settings, ..Default::default() };
+            if !is_following {
+                record.position.set_stage(migration::Stage::Retiring);
+            }
+            Some(record.encode_to_vec().into())
         });
         let description = backup::Description { keyspace: description, follow, version: 0 };
         let version = catalog.version_record()?;
@@ -635,9 +638,14 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: BackupChange) -> Resul
         }
         (BackupAction::Leave, _) => {
             let Some(archive) = backups.leave(change.archive, change.nonce) else { return Ok(()) };
-            format!(
-                "the backups continue in new archives, because a copy of this cluster writes archive {archive}"
-            )
+            former.record(editor.txn, &before, &backups, editor.facts.unix_time_s)?;
+            backups.store_changes(editor.txn, &before)?;
+            let event = format!(
+                "the backups continue in new archives, because archive {archive} has another history: the disks of this cluster have gone \
+                 back, or a copy of them runs"
+            );
+            events::record(editor, "backup", event)?;
+            return crate::jobs::separation::begin_after_evidence(editor, archive, change.nonce);
         }
         (BackupAction::RequireEncryption, _) => {
             editor.txn.version_record()?.require(cluster_version::ClusterVersion::SECOND)?;

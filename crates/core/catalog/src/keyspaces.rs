@@ -98,6 +98,9 @@ pub struct Keyspace {
     /// The incidents of its [mirrors](crate::Owner::Mirror).
     #[prost(message, optional, boxed, tag = "20")]
     pub mirror_incidents: Option<Box<crate::IncidentRecord>>,
+    /// The job that watches the source from which it has taken over, or 0. Its backup names that source.
+    #[prost(uint64, tag = "21")]
+    pub retiring_job: u64,
 }
 
 impl Keyspace {
@@ -591,10 +594,15 @@ fn create(
         if let Some(source) = &wanted.backup {
             crate::backups::keyspace_restored(editor.txn, &mut keyspace, source)?;
         }
-        let is_copy_of_source = change.follow.is_some();
-        if let Some(record) = change.follow {
-            jobs::follow::resume(editor, &mut keyspace, *record)?;
+        let has_source = change.follow.is_some();
+        match change.follow {
+            Some(record) if record.stage() == migration::Stage::Retiring => {
+                jobs::follow::watch_again(editor, &keyspace, *record)?;
+            }
+            Some(record) => jobs::follow::resume(editor, &mut keyspace, *record)?,
+            None => {}
         }
+        let is_copy_of_source = has_source && keyspace.follow_job != 0;
         let load = Load {
             fork: if is_copy_of_source { None } else { fork_of(editor.txn, &wanted, bump)? },
             is_copy_of_source,

@@ -80,7 +80,7 @@ impl Relocation {
         }
         let mut running = catalog.running_jobs()?.into_iter();
         Ok(running
-            .find(|job| matches!(job.work, Some(crate::Work::Separation(_))))
+            .find(|job| matches!(&job.work, Some(crate::Work::Separation(one)) if one.archive().is_none()))
             .map(|job| job.status))
     }
 

@@ -54,6 +54,9 @@ const LAG_MAX: i64 = 60 * LEAD_MIN;
 /// What a fork adds if it cannot use the clock.
 const RANDOM_BUMPS: Range<u64> = 1_000_000_000..100_000_000_000;
 
+/// See [`Fork::bump_ahead_of_clock`]. The clock needs 116 days for this many revisions.
+const ERA: i64 = 1_000_000_000_000;
+
 /// The maximum number of timelines in a [`Lineage`]. A fork forgets the oldest one.
 pub const TIMELINES_MAX: usize = 32;
 
@@ -216,6 +219,15 @@ impl Fork {
         self.bump.is_none() && self.clock_revision().is_some_and(is_near)
     }
 
+    /// Returns a [bump](Fork::bump) for known revisions that the clock at `time_ms` does not reach soon, unless the fork has one. It leads to
+    /// the revision of the clock plus whole eras. So a later fork of the same state begins higher, as with the clock alone, unless it needs
+    /// an era less. With random bumps, it would begin lower every other time.
+    #[must_use]
+    pub fn bump_ahead_of_clock(&self, time_ms: u64) -> Option<u64> {
+        let ahead = self.known_revision.checked_sub(Self { time_ms, ..*self }.clock_revision()?)?;
+        (self.bump.is_none() && ahead > LAG_MAX).then(|| (ERA - ahead % ERA).unsigned_abs())
+    }
+
     /// The timeline that begins after a state at the revision `newest` of the timeline `parent`.
     #[must_use]
     #[cfg_attr(feature = "broken", broken::variants)]
@@ -370,6 +382,23 @@ mod tests {
             assert!(one.is_bump_random && one.first_revision != other.first_revision);
             assert!(RANDOM_BUMPS.contains(&one.first_revision.abs_diff(known)));
         }
+    }
+
+    #[test]
+    fn later_restores_of_revisions_ahead_of_the_clock_begin_higher() {
+        for known_revision in [NOW + ERA / 2, 20 * NOW, 1 << 60] {
+            let fork = Fork { known_revision, ..Fork::default() };
+            let first = |minute: u64| {
+                let bump = fork.bump_ahead_of_clock(NOW_MS + minute * 60_000);
+                Fork { bump, ..fork.at(NOW_MS, minute) }.timeline(0, Revision(1)).first_revision
+            };
+            assert!((0..100).map(first).is_sorted_by(|one, later| one + 6_000_000 == *later));
+            assert!((known_revision + 1..=known_revision + ERA).contains(&first(0)));
+        }
+        assert_eq!(
+            Fork { known_revision: NOW, ..Fork::default() }.bump_ahead_of_clock(NOW_MS),
+            None
+        );
     }
 
     #[test]

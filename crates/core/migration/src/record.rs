@@ -208,7 +208,7 @@ pub enum Action {
     Cutover = 11,
     /// The copy has become an ordinary keyspace.
     Serve = 12,
-    /// The source is deleted, so the job is done.
+    /// Ends the job. Only a node of the first release asks for that, when its source is deleted.
     Finish = 13,
     /// The source has a new identity, and this revision.
     Identify = 14,
@@ -242,6 +242,7 @@ impl Follow {
     pub fn shown_source(&self) -> String {
         let endpoints = self.source.endpoints.join(",");
         match &self.source.keyspace[..] {
+            _ if endpoints.is_empty() => "a source".to_owned(),
             "" => endpoints,
             name => format!("keyspace {name} at {endpoints}"),
         }

@@ -160,6 +160,33 @@ pub(crate) fn resume(
     save(editor, job, FollowJob { record, keyspace: keyspace.id, ..FollowJob::default() }, step)
 }
 
+/// Lets a restored keyspace watch its former source again (L5), unless a job still does.
+pub(crate) fn watch_again(
+    editor: &mut Editor<'_, '_>,
+    keyspace: &Keyspace,
+    record: Follow,
+) -> Result<(), Error> {
+    let jobs = editor.txn.running_jobs()?;
+    if jobs.iter().filter_map(Job::follow).any(|follow| follow.keyspace == keyspace.id) {
+        return Ok(());
+    }
+    let job = super::begin(editor, &keyspace.name)?;
+    let step = JobStep::Continues(record.status());
+    save(editor, job, FollowJob { record, keyspace: keyspace.id, ..FollowJob::default() }, step)
+}
+
+/// Names a job that watches a former source in its keyspace, so that the backup of the keyspace has that source.
+pub(super) fn link(txn: &mut Transaction<'_>, job: u64, follow: &FollowJob) -> Result<(), Error> {
+    if follow.record.stage() == Stage::Retiring
+        && txn.version_record()?.active() >= cluster_version::ClusterVersion::SECOND
+        && let Some(keyspace) = txn.keyspace(KeyspaceId(follow.keyspace))?
+        && keyspace.retiring_job == 0
+    {
+        keyspaces::put(txn, &Keyspace { retiring_job: job, ..keyspace })?;
+    }
+    Ok(())
+}
+
 /// Resets all jobs that follow a source when a recovery begins, because the lost entries may have recorded a cutover (M8).
 pub(crate) fn inherit_all(txn: &mut Transaction<'_>, unix_time_s: u64) -> Result<(), Error> {
     for mut job in txn.running_jobs()? {
@@ -290,6 +317,7 @@ pub(super) fn change(
         _ => JobStep::Continues(record.status()),
     };
     let response = Response::Created(record.epoch);
+    link(editor.txn, id, &follow)?;
     save(editor, job, follow, step).map(|()| response)
 }
 
@@ -360,7 +388,7 @@ pub(super) fn ended(editor: &mut Editor<'_, '_>, follow: &FollowJob) -> Result<(
     let id = KeyspaceId(follow.keyspace);
     let Some(keyspace) = editor.txn.keyspace(id)? else { return Ok(()) };
     if follow.record.stage() == Stage::Retiring {
-        return Ok(());
+        return keyspaces::put(editor.txn, &Keyspace { retiring_job: 0, ..keyspace });
     }
     if keyspace.job != 0 {
         super::cancel(editor, keyspace.job)?;

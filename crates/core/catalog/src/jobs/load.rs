@@ -100,9 +100,19 @@ pub struct Load {
     /// Whether the keyspace [follows](crate::FollowJob) the source that the data comes from.
     #[prost(bool, tag = "22")]
     pub is_copy_of_source: bool,
+    /// Why the last attempt has failed.
+    #[prost(string, tag = "23")]
+    pub last_error: String,
 }
 
 impl Load {
+    /// The last error, if several attempts have failed and the present one has not loaded the data yet.
+    #[must_use]
+    pub fn repeated_failure(&self) -> Option<&str> {
+        (self.attempts > 2 && !self.is_loaded && !self.last_error.is_empty())
+            .then_some(&self.last_error)
+    }
+
     /// Whether the data comes from outside of the cluster.
     #[must_use]
     pub fn is_restore(&self) -> bool {
@@ -228,7 +238,7 @@ fn begin_attempt(
     load.size_bytes = 0;
     load.source_version = source_version(editor, load)?;
     (load.node, load.attempts) = (node.id, load.attempts + 1);
-    Ok(JobStep::Continues(format!("loading on {}", node.name)))
+    Ok(loading(load, nodes))
 }
 
 /// Why a keyspace with these ranges cannot be copied, if it has lost one.
@@ -286,6 +296,9 @@ fn retry(
 ) -> Result<JobStep, Error> {
     if load.is_streamed || load.attempts >= ATTEMPTS_MAX {
         return Ok(JobStep::Failed(why));
+    }
+    if editor.txn.version_record()?.active() >= cluster_version::ClusterVersion::SECOND {
+        load.last_error.clone_from(&why);
     }
     end_attempt(editor, keyspace, load).map(|()| JobStep::Continues(why))
 }
@@ -358,12 +371,17 @@ pub(super) fn next_step(
 
 fn loading(load: &Load, nodes: &[Node]) -> JobStep {
     let node = name_of(nodes, load.node);
-    JobStep::Continues(match load.written {
+    let mut status = match load.written {
         0 => format!("loading on {node}"),
         place => {
             format!("loading range {place} of {} on {node}", load.loaders.len().saturating_sub(1))
         }
-    })
+    };
+    if !load.last_error.is_empty() {
+        let Load { attempts, last_error, .. } = load;
+        status += &format!(", attempt {attempts} of {ATTEMPTS_MAX}, after: {last_error}");
+    }
+    JobStep::Continues(status)
 }
 
 /// Chooses a node and begins an attempt, or returns why the job must wait or fail. A copy needs a node with a replica of the first range of

@@ -376,6 +376,9 @@ fn abandon(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error> {
     let job = editor.txn.job(id)?.ok_or(Error::JobNotFound)?;
     match job.work {
         _ if job.state() != JobState::Running => Err(Error::JobHasEnded),
+        Some(Work::Separation(ref separation)) if separation.has_forked() => {
+            save(editor, job, JobStep::Done)
+        }
         Some(Work::Recovery(_) | Work::Repair(_) | Work::Separation(_)) => {
             Err(Error::JobCannotBeCancelled)
         }
@@ -419,7 +422,10 @@ fn advance(
     let Some(mut work) = job.work.take() else { return Ok(()) };
     let step = match &mut work {
         Work::Load(load) => load::next_step(editor, &mut job, load, nodes)?,
-        Work::Follow(follow) => follow::next_step(editor, follow, nodes)?,
+        Work::Follow(follow) => {
+            follow::link(editor.txn, job.id, follow)?;
+            follow::next_step(editor, follow, nodes)?
+        }
         Work::Recovery(recovery) => recovery::next_step(editor, &mut job, recovery)?,
         Work::Replacement(replacement) => replacement::next_step(editor, replacement)?,
         Work::Separation(separation) => separation::next_step(editor.txn, separation, nodes)?,

@@ -4,7 +4,13 @@
 //!    source, and join tokens.
 //! 2. The job marks each keyspace, and ends its active health checks.
 //! 3. The leader of each keyspace begins a timeline, with new revisions and a new key for tokens. The job waits for that.
+//!
+//! The same job runs when a backup has a *second history*, because all disks have gone back, or a copy of them runs without that step.
+//! Clients may have seen revisions that this cluster would use again. The job then only begins the timelines, while clients run, and
+//! remains until an administrator ends it.
 
+use backup::ArchiveId;
+use cluster_version::ClusterVersion;
 use keyspace::{Error, Transaction};
 use placement::{Health, Node};
 use prost::Message;
@@ -14,7 +20,7 @@ use crate::change::Editor;
 use crate::read::count;
 use crate::{
     Catalog as _, Keyspace, KeyspacePhase, KeyspaceSettings, NodeRecord, Relocation, backups,
-    keyspace_settings, keyspaces, nodes,
+    keyspace_settings, keyspaces, nodes, recovery_epochs,
 };
 
 /// The number of keyspaces that one step reads.
@@ -32,6 +38,43 @@ pub struct Separation {
     /// The name after which the next step continues.
     #[prost(string, tag = "3")]
     after: String,
+    /// The archive that has a second history.
+    #[prost(fixed64, optional, tag = "4")]
+    shared_archive: Option<u64>,
+    /// With such an archive: whether all keyspaces have their timelines.
+    #[prost(bool, tag = "5")]
+    has_forked: bool,
+}
+
+impl Separation {
+    /// The archive that has a second history, unless the job was begun for a relocated copy.
+    #[must_use]
+    pub fn archive(&self) -> Option<ArchiveId> {
+        self.shared_archive.map(ArchiveId)
+    }
+
+    /// Whether the job only waits for an administrator.
+    #[must_use]
+    pub fn has_forked(&self) -> bool {
+        self.has_forked
+    }
+}
+
+/// Begins the job after an archive has shown a second history. As after a recovery, the catalog may have lost its own last entries.
+pub(crate) fn begin_after_evidence(
+    editor: &mut Editor<'_, '_>,
+    archive: ArchiveId,
+    nonce: u64,
+) -> Result<(), Error> {
+    if editor.txn.version_record()?.active() < ClusterVersion::SECOND {
+        return Ok(());
+    }
+    recovery_epochs::begin(editor.txn, editor.facts.unix_time_s)?;
+    super::follow::inherit_all(editor.txn, editor.facts.unix_time_s)?;
+    let nonce = nonce ^ archive.0;
+    let separation = Separation { nonce, shared_archive: Some(archive.0), ..Separation::default() };
+    let job = Job { work: Some(Work::Separation(separation)), ..super::begin(editor, "")? };
+    super::save(editor, job, JobStep::Continues("marking the keyspaces".to_owned()))
 }
 
 pub(crate) fn begin(editor: &mut Editor<'_, '_>, relocation: &Relocation) -> Result<(), Error> {
@@ -62,16 +105,20 @@ pub(super) fn next_step(
     separation: &mut Separation,
     nodes: &[Node],
 ) -> Result<JobStep, Error> {
+    if separation.has_forked {
+        let status = "all keyspaces have new timelines; waiting for an administrator";
+        return Ok(JobStep::Continues(status.to_owned()));
+    }
     let page = txn.keyspaces_after(&separation.after, KEYSPACES_PER_STEP)?;
     let is_last = page.len() < KEYSPACES_PER_STEP;
     for keyspace in page {
         let name = keyspace.name.clone();
         if !separation.has_marked {
-            mark(txn, keyspace, separation.nonce)?;
+            mark(txn, keyspace, separation)?;
         } else if keyspace.copy_nonce.is_some() && can_fork(txn, &keyspace, nodes)? {
             // The keyspace had its first split after it was marked. Mark it again, because a split keyspace forks through a bump.
             if keyspace.is_split() && !keyspace.owes_bump() {
-                mark(txn, keyspace, separation.nonce)?;
+                mark(txn, keyspace, separation)?;
             }
             return Ok(JobStep::Continues(format!(
                 "waiting for keyspace {name} to begin a timeline"
@@ -81,7 +128,10 @@ pub(super) fn next_step(
     }
     if is_last {
         if std::mem::replace(&mut separation.has_marked, true) {
-            return Ok(JobStep::Done);
+            if separation.shared_archive.is_none() {
+                return Ok(JobStep::Done);
+            }
+            separation.has_forked = true;
         }
         separation.after.clear();
     }
@@ -89,13 +139,19 @@ pub(super) fn next_step(
 }
 
 #[cfg_attr(feature = "broken", broken::variants)]
-fn mark(txn: &mut Transaction<'_>, mut keyspace: Keyspace, nonce: u64) -> Result<(), Error> {
-    keyspace.backup.target = None;
-    let no_checks = KeyspaceSettings { check_networks: Some(String::new()), ..Default::default() };
-    keyspace_settings::update(txn, &mut keyspace, no_checks)?;
+fn mark(txn: &mut Transaction<'_>, mut keyspace: Keyspace, job: &Separation) -> Result<(), Error> {
+    if job.shared_archive.is_none() {
+        keyspace.backup.target = None;
+        let no_checks =
+            KeyspaceSettings { check_networks: Some(String::new()), ..Default::default() };
+        keyspace_settings::update(txn, &mut keyspace, no_checks)?;
+    } else if keyspace.follow_job != 0 {
+        // L5: A copy has acknowledged nothing, and replays what it has lost.
+        return Ok(());
+    }
     // broken CopyKeepsTimelines: return keyspaces::put(txn, &keyspace);
     if keyspace.phase() == KeyspacePhase::Ready {
-        keyspace.copy_nonce = Some(nonce ^ keyspace.id);
+        keyspace.copy_nonce = Some(job.nonce ^ keyspace.id);
         // A sequencer forks together with its data ranges, as after a recovery.
         keyspace.recoveries = keyspace.recoveries.saturating_add(keyspace.is_split().into());
     }

@@ -5,7 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use catalog::{
-    Catalog as _, KeyspaceState, Placed, Refusal, SYSTEM_KEYSPACE, Sample, Upgrade, UpgradeStage,
+    Catalog as _, Job, KeyspaceState, Placed, Refusal, SYSTEM_KEYSPACE, Sample, Upgrade,
+    UpgradeStage, Work,
 };
 use keyspace::Error;
 use multiraft::NodeId;
@@ -16,7 +17,8 @@ use super::{Problem, ProblemKind};
 use crate::reports::StalledShards;
 
 /// The kinds that [`find`] returns.
-pub(super) const KINDS: [ProblemKind; 15] = [
+pub(super) const KINDS: [ProblemKind; 16] = [
+    ProblemKind::SecondHistory,
     ProblemKind::JobPaused,
     ProblemKind::LostRange,
     ProblemKind::NoQuorum,
@@ -117,6 +119,8 @@ struct Findings {
     quarantined: BTreeMap<String, QuarantinedReplicas>,
     too_few: Affected,
     violated: Affected,
+    /// The drained nodes that could take the replicas which those keyspaces lack.
+    drained: BTreeSet<String>,
 }
 
 impl Findings {
@@ -158,12 +162,19 @@ impl Findings {
         }
         // The remedies for missing replicas would not help quarantined ones.
         if !range.placement.has_quarantined() {
-            use placement::Problem::{Corrupt, NodeDown, TooFew};
+            use placement::Problem::{Corrupt, Drained, NodeDown, TooFew};
+            for problem in &found {
+                if let Drained(node) = problem {
+                    self.drained.insert(node.clone());
+                }
+            }
             let is_missing = |one: &&_| matches!(one, NodeDown(_) | Corrupt(_) | TooFew { .. });
             if let Some(problem) = found.iter().find(is_missing) {
                 self.too_few.add_example(placed, problem);
             }
-            if let Some(problem) = found.iter().find(|one| !is_missing(one)) {
+            if let Some(problem) =
+                found.iter().find(|one| !is_missing(one) && !matches!(one, Drained(_)))
+            {
                 self.violated.add_example(placed, problem);
             }
         }
@@ -182,6 +193,8 @@ impl Findings {
         all.extend(self.without_quorum.problem(NoQuorum, "", "no quorum in", &start));
         let needs_recovery = !all.is_empty();
         all.extend(down.iter().map(|node| node_down(node, needs_recovery)));
+
+        all.extend(nodes.iter().filter(|node| node.is_up() && node.is_lagging).map(node_lags));
 
         let restart = "restart the nodes with stalled core threads. See \"A core thread is stalled\" in docs/guides/runbooks.md";
         all.extend(self.stalled.problem(
@@ -205,13 +218,22 @@ impl Findings {
             self.quarantined.iter().flat_map(|(name, quarantined)| quarantined.problems(name)),
         );
 
+        let resume = self.drained.first().map(|name| {
+            let word = text::shell::word(name);
+            format!(
+                "node {name} could take a replica, but is drained: run `quorate node resume {word}`"
+            )
+        });
         let add = if needs_recovery {
             "start the nodes that are down"
+        } else if let Some(resume) = &resume {
+            resume
         } else {
             "start the nodes that are down, or add nodes; `quorate range list --unconverged` shows the ranges"
         };
         all.extend(self.too_few.problem(TooFewReplicas, "", "too few working replicas in", add));
         let change = "add nodes with suitable localities, or change the rules with `quorate keyspace update`";
+        let change = resume.as_deref().unwrap_or(change);
         all.extend(self.violated.problem(ViolatedRules, "", "violated rules in", change));
         all
     }
@@ -228,16 +250,16 @@ pub(super) fn find(
         node.health = Health::Returned;
     }
     let mut findings = Findings::default();
-    let mut paused = Vec::from_iter(catalog.running_jobs()?.iter().filter_map(paused_job));
+    let mut of_jobs = Vec::from_iter(catalog.running_jobs()?.iter().filter_map(job_problem));
     for placed in catalog.all_placed()? {
-        paused.extend(paused_mirror(&placed));
+        of_jobs.extend(paused_mirror(&placed));
         findings.add(&placed, &nodes);
         if is_stopped_by(stalled, &placed, &nodes) {
             findings.stalled.add(&placed);
         }
     }
     let mut problems = findings.into_problems(&nodes);
-    problems.extend(paused);
+    problems.extend(of_jobs);
     problems.extend(super::margin::too_few_voters(&nodes, catalog.counts()?.expected_nodes));
     problems.extend(super::margin::concentrated_voters(&nodes));
     problems.extend(super::sources::find(catalog)?);
@@ -311,8 +333,39 @@ fn unfinished_upgrade(upgrade: &Upgrade) -> Option<Problem> {
     })
 }
 
-fn paused_job(job: &catalog::Job) -> Option<Problem> {
-    Some(paused_work(&job.keyspace, &format!("job {} ({})", job.id, job.kind()), job.pause()?))
+fn job_problem(job: &Job) -> Option<Problem> {
+    let Job { id, keyspace, .. } = job;
+    let owner = format!("job {id} ({})", job.kind());
+    if let Some(reason) = job.pause() {
+        return Some(paused_work(keyspace, &owner, reason));
+    }
+    match job.work.as_ref()? {
+        Work::Load(load) => {
+            let text = format!(
+                "{owner} of keyspace {keyspace} keeps failing: {}",
+                load.repeated_failure()?
+            );
+            let remedy = format!(
+                "remove the cause while the job keeps trying, or run `quorate job cancel {id}`"
+            );
+            let subject = format!("{keyspace}/{owner}");
+            Some(Problem::new(ProblemKind::JobPaused, &subject, text, remedy).of([keyspace]))
+        }
+        Work::Separation(separation) => {
+            let archive = separation.archive()?;
+            let text = format!(
+                "archive {archive} has a second history of this cluster: its disks have gone back, or a copy of them runs. Writes may be \
+                 lost, and fencing tokens may have been repeated"
+            );
+            let remedy = format!(
+                "the keyspaces begin new timelines by themselves. Follow \"The backup has a second history\" in docs/guides/runbooks.md, and \
+                 then run `quorate job cancel {id}`"
+            );
+            Some(Problem::new(ProblemKind::SecondHistory, &id.to_string(), text, remedy))
+        }
+        // A job that follows a source has its own problems. The others only wait for nodes.
+        Work::Follow(_) | Work::Recovery(_) | Work::Replacement(_) | Work::Repair(_) => None,
+    }
 }
 
 fn paused_mirror(Placed { keyspace, range }: &Placed) -> Option<Problem> {
@@ -347,6 +400,15 @@ fn node_down(node: &Node, needs_recovery: bool) -> Problem {
     };
     let remedy = format!("start it. If it is lost for ever, run `quorate {command}`");
     Problem::new(ProblemKind::NodeDown, &name, format!("node {name} {what}"), remedy)
+}
+
+fn node_lags(node: &Node) -> Problem {
+    let name = node.label();
+    let text =
+        format!("node {name} runs, but its replicas do not keep up, so they count for no quorum");
+    let remedy = "after its start, wait. Otherwise check its disk, and that large packets reach it. See \"Keyspaces lack replicas or \
+                  violate their rules\" in docs/guides/runbooks.md";
+    Problem::new(ProblemKind::TooFewReplicas, &name, text, remedy)
 }
 
 #[cfg(test)]

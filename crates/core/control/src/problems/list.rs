@@ -55,6 +55,8 @@ kinds! {
     NoCommitTime = "no_commit_time",
     /// A member has returned with a new data directory or an older one, so the members that have known it refuse it.
     LostData = "lost_data",
+    /// A backup has writes that the cluster does not know: all its disks have gone back, or a copy of them runs.
+    SecondHistory = "second_history",
     /// A process claims to be a member, but does not answer at its listed address: it has moved, or is a copy.
     WrongAddress = "wrong_address",
     /// Some replicas do not run, because they have crashed their nodes.
@@ -63,7 +65,7 @@ kinds! {
     StalledCoreThread = "stalled_core_thread",
     /// A thread of this node that serves clients does not answer.
     StuckThread = "stuck_thread",
-    /// A job or the service discovery of a keyspace is paused, until an administrator lets it continue.
+    /// A job or the service discovery of a keyspace is paused, until an administrator lets it continue. Or a job keeps failing.
     JobPaused = "job_paused",
     /// A data range holds up the writes or the watches of this node.
     StalledRange = "stalled_range",
@@ -73,7 +75,7 @@ kinds! {
     RefusedDeletion = "refused_deletion",
     /// A node cannot be reached on any way.
     NodeDown = "node_down",
-    /// Some keyspaces have fewer working replicas than their rules demand.
+    /// Some keyspaces have fewer working replicas than their rules demand, or the replicas of a node do not keep up.
     TooFewReplicas = "too_few_replicas",
     /// Lost nodes were removed and not replaced, so the cluster survives fewer failures than it was set up for.
     TooFewVoters = "too_few_voters",
@@ -81,7 +83,7 @@ kinds! {
     ConcentratedVoters = "concentrated_voters",
     /// A node refuses the certificate of another one for new connections. Their present connections still work.
     RefusedCertificate = "refused_certificate",
-    /// The backup of a keyspace that this node leads is behind, has a gap, or is prevented by its rules.
+    /// The backup of a keyspace that this node leads is behind, cannot be read back, has a gap, or is prevented by its rules.
     Backup = "backup",
     /// A keyspace does not keep up with its source, or has taken over from one that still runs.
     Source = "source",
@@ -103,7 +105,7 @@ kinds! {
     ViolatedRules = "violated_rules",
     /// The wall clock of this node differs from those of its peers.
     WrongClock = "wrong_clock",
-    /// A certificate of this node expires soon, or the node cannot use a changed file for TLS.
+    /// A certificate of this node expires soon or is refused by clients, or the node cannot use a changed file for TLS.
     Certificate = "certificate",
     /// This node cannot listen on the port of a keyspace.
     Port = "port",
@@ -125,12 +127,14 @@ impl ProblemKind {
     pub fn is_seen_by_all(self) -> bool {
         use ProblemKind::{
             ConcentratedVoters, DifferentOptions, JobPaused, NodeDown, PlacementPaused,
-            QuarantinedReplicas, Source, TooFewReplicas, TooFewVoters, Upgrade, ViolatedRules,
+            QuarantinedReplicas, SecondHistory, Source, TooFewReplicas, TooFewVoters, Upgrade,
+            ViolatedRules,
         };
         self.is_critical()
             || matches!(
                 self,
                 QuarantinedReplicas
+                    | SecondHistory
                     | JobPaused
                     | NodeDown
                     | TooFewReplicas

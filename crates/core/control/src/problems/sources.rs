@@ -69,7 +69,9 @@ fn problem_of_record(name: &str, record: &Follow, is_paused: bool) -> Option<Pro
     }
     let source = record.shown_source();
     let (text, remedy) = if record.stage() == Stage::Retiring {
-        let stop = "stop the members of an etcd, or delete the keyspace in the other cluster";
+        let stop = format!(
+            "stop the members of an etcd, or delete the keyspace in the other cluster. If it is gone for ever, run `quorate keyspace unfollow {name}`"
+        );
         (
             format!("keyspace {name} has taken over from {source}: {trouble}"),
             format!("{stop}. See {RUNBOOK}"),

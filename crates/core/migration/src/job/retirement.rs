@@ -21,8 +21,12 @@ enum Former {
     /// A member answers with an error.
     Failing,
     Silent,
-    /// The source keyspace was deleted. It may have been created again, and may even have been promoted in place of this keyspace.
-    Deleted,
+    /// Its cluster has no such keyspace, or one that follows this one or has taken over from it.
+    Absent,
+    /// A store with another history answers at its address.
+    Replaced,
+    /// A restore has not been permitted to keep its address.
+    Unknown,
 }
 
 impl Former {
@@ -35,13 +39,19 @@ impl Former {
             Self::Failing => {
                 "a member of the source still runs, and can answer reads with old data"
             }
-            Self::Silent | Self::Deleted => "",
+            Self::Replaced => {
+                "another cluster answers at the address of the source, so it gets the writes of clients that were not moved"
+            }
+            Self::Unknown => {
+                "the keyspace was restored without --accept-privileges, so no node checks that the source stays away"
+            }
+            Self::Silent | Self::Absent => "",
         }
     }
 }
 
-/// Lets the keyspace serve clients, and then polls the former source until it is deleted. A source that does not answer does not end the
-/// job. Even a frozen source can come back and accept writes at any time, from a member or a backup that has missed the freeze.
+/// Lets the keyspace serve clients, and then polls the former source until an administrator ends the job (L5). No answer proves that the
+/// source is gone: even a deleted or frozen one can come back and accept writes, from a member or a backup that has missed the freeze.
 pub(super) async fn watch_source(
     session: &Session<'_, impl Host>,
     is_forced: bool,
@@ -51,22 +61,24 @@ pub(super) async fn watch_source(
     session.report(Action::Serve, shown.trouble()).await?;
     loop {
         let found = examine(session).await?;
-        if found == Former::Deleted {
-            break;
-        }
         if std::mem::replace(&mut shown, found) != found {
             session.report(Action::Serve, found.trouble()).await?;
         }
         host.sleep(POLL).await;
     }
-    Ok(session.report(Action::Finish, "").await?)
 }
 
 async fn examine(session: &Session<'_, impl Host>) -> Result<Former, Stop> {
-    let alarms = match session.connect().await {
-        // The address now leads to a new keyspace that follows this one, so the old source is gone.
+    if session.record.source.endpoints.is_empty() {
+        return Ok(Former::Unknown);
+    }
+    let alarms = match session.connect_to(|_| true).await {
+        // The address now leads to a new keyspace that follows this one.
         Ok(member) if member.history.identity.cluster_id == session.host.cluster_id() => {
-            return Ok(Former::Deleted);
+            return Ok(Former::Absent);
+        }
+        Ok(member) if !member.history.is_related_to(session.record.identity) => {
+            return Ok(Former::Replaced);
         }
         Ok(member) => member.alarms().await,
         Err(error) => Err(error),
@@ -76,10 +88,10 @@ async fn examine(session: &Session<'_, impl Host>) -> Result<Former, Stop> {
             Former::Frozen
         }
         Ok(_) => match session.host.replica().await? {
-            Some(replica) if is_frozen(&replica.view())? => Former::Deleted,
+            Some(replica) if is_frozen(&replica.view())? => Former::Absent,
             _ => Former::Writing,
         },
-        Err(error) if error.has_code(Code::NotFound) => Former::Deleted,
+        Err(error) if error.has_code(Code::NotFound) => Former::Absent,
         Err(CallError::Status { .. } | CallError::NoMemory) => Former::Failing,
         Err(CallError::NotSent(_) | CallError::Lost(_)) => Former::Silent,
     })

@@ -206,9 +206,17 @@ impl<'a, H: Host> Session<'a, H> {
         Ok(())
     }
 
-    /// Connects to a member that answers. The epoch selects the first one to try, so a member that fails later is not the only choice.
+    /// Connects to a member of the source, or of its successor.
     pub(super) async fn connect(&self) -> Result<Member<'a, H>, CallError> {
-        let Follow { source, identity, .. } = &self.record;
+        self.connect_to(|history| history.is_related_to(self.record.identity)).await
+    }
+
+    /// Connects to a member that answers. The epoch selects the first one to try, so a member that fails later is not the only choice.
+    pub(super) async fn connect_to(
+        &self,
+        is_wanted: impl Fn(&crate::History) -> bool,
+    ) -> Result<Member<'a, H>, CallError> {
+        let source = &self.record.source;
         // A failed session uses two epochs, so halve the epoch to reach every endpoint in turn.
         let first = usize::from((self.epoch / 2).to_le_bytes()[0]);
         let mut failure = None;
@@ -216,7 +224,7 @@ impl<'a, H: Host> Session<'a, H> {
             let host = self.host;
             let share = Share { jobs: host.jobs(), arrivals: host.arrivals() };
             let error = match Member::connect(host, host.dialer(), source, endpoint, share).await {
-                Ok(member) if member.history.is_related_to(*identity) => return Ok(member),
+                Ok(member) if is_wanted(&member.history) => return Ok(member),
                 Ok(_) => CallError::NotSent(format!("{endpoint} now belongs to another cluster")),
                 Err(error) => error,
             };

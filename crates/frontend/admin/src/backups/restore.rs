@@ -18,6 +18,7 @@ use catalog::{
     BackupSource, Catalog as _, DEFAULT_KEYSPACE, Keyspace, KeyspaceChange, KeyspacePhase, Load,
     Work,
 };
+use cluster_version::ClusterVersion;
 use keyspace::timelines::Fork;
 use keyspace::{Caller, Error};
 use node::{Handle, LoadError};
@@ -26,6 +27,7 @@ use tokio::task::JoinSet;
 
 use super::{audited_selection, current_target, open};
 use crate::archives::{Events, OpenArchive, check_time, read_state, refusal, restored};
+use crate::follow::sources::{is_former, restored_record};
 use crate::keyspaces::{administer, complete_boundaries, find, settings};
 
 /// The number of keyspaces that one call restores at a time. The job of a small one mostly waits for its replicas.
@@ -126,6 +128,23 @@ impl Restore {
         }
     }
 
+    /// Like [`Restore::fork`], with a bump and a warning if the clock cannot give the next revision.
+    async fn fork_now(&self, name: &str, resolved: &Resolved, role: Role) -> Fork {
+        let mut fork = self.fork(resolved);
+        let time_ms = api::monitor::unix_time().as_millis().try_into().unwrap_or(0);
+        if role != Role::Following
+            && let Some(bump) = fork.bump_ahead_of_clock(time_ms)
+        {
+            fork.bump = Some(bump);
+            self.warn(format!(
+                "the revisions of {name} are ahead of the clock. If a recovery or a promotion has continued the same data, its revisions may \
+                 be higher: restart the clients that have used it"
+            ))
+            .await;
+        }
+        fork
+    }
+
     /// Returns the role of the restored keyspace.
     ///
     /// L5: A keyspace that is restored under its own name keeps its role, because its primary may still run. If the operator picks an
@@ -135,7 +154,9 @@ impl Restore {
             && (self.is_of_all() || self.selection.moment.is_none());
         match resolved.role {
             // The catalog has recorded a promotion just after the last state was read.
-            Role::Following if resolved.description.follow.is_none() => Role::Primary,
+            Role::Following if resolved.description.follow.as_ref().is_none_or(is_former) => {
+                Role::Primary
+            }
             role if returns => role,
             _ => Role::Primary,
         }
@@ -183,8 +204,7 @@ impl Restore {
         resolved: &Resolved,
     ) -> Result<Box<migration::Follow>, Failure> {
         let described = resolved.description.follow.clone().unwrap_or_default();
-        let mut record =
-            crate::follow::sources::restored_record(described, resolved.point.revision)?;
+        let mut record = restored_record(described, resolved.point.revision)?;
         record.behind_since_s = Some(resolved.time_ms / 1000);
         if self.consent(open) == Some(true) {
             return Ok(record);
@@ -197,6 +217,30 @@ impl Restore {
             resolved.point.keyspace(),
             record.shown_source()
         )))
+    }
+
+    /// Returns the record with which a keyspace that is restored under its own name watches its former source again (L5). Without the
+    /// operator's consent it names no source, and is a problem until the operator ends it.
+    async fn watched(
+        &self,
+        open: &OpenArchive,
+        name: &str,
+        resolved: &Resolved,
+    ) -> Result<Option<Box<migration::Follow>>, Failure> {
+        let described = resolved.description.follow.clone().filter(is_former);
+        let Some(described) = described.filter(|_| name == resolved.point.keyspace()) else {
+            return Ok(None);
+        };
+        let mut record = restored_record(described, resolved.point.revision)?;
+        record.position.set_stage(migration::Stage::Retiring);
+        // The leader of the catalog may have the first release, and would make the keyspace follow that source.
+        let can_watch = self.handle.view().version_record()?.active() >= ClusterVersion::SECOND;
+        if !can_watch || self.consent(open) != Some(true) {
+            let source = record.shown_source();
+            self.warn(format!("{name} has taken over from {source:?}, and no longer checks that source: make sure that it stays away")).await;
+            record.source = pb::Source::default();
+        }
+        Ok(can_watch.then_some(record))
     }
 
     /// Whether the restored state must have authentication. The restore of a whole cluster accepts keyspaces without it, except `default`,
@@ -336,6 +380,7 @@ impl Restore {
                 })?);
         } else {
             check_time(&resolved, &self.selection)?;
+            change.follow = self.watched(open, name, &resolved).await?;
         }
         granted?;
 
@@ -367,7 +412,7 @@ impl Restore {
 
         crate::clocks::check(&self.context, &change).await?;
         let load = Load {
-            fork: Some(self.fork(&resolved)),
+            fork: Some(self.fork_now(name, &resolved, role).await),
             is_frozen: role == Role::Frozen,
             backup: Some(Box::new(BackupSource {
                 location,

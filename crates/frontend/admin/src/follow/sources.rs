@@ -196,6 +196,13 @@ pub(crate) fn restored_record(described: Bytes, revision: i64) -> Result<Box<Fol
     }))
 }
 
+/// Whether a backup describes a source from which its keyspace has taken over, and not one that it follows.
+pub(crate) fn is_former(described: &bytes::Bytes) -> bool {
+    described.len() <= 3 * SOURCE_BYTES_MAX
+        && api::message::decode::<Follow>(described.clone())
+            .is_ok_and(|one| one.stage() == Stage::Retiring)
+}
+
 /// Returns the identity to record for a source. If the keyspace already has a copy, and the source's history contains the state of that
 /// copy, the identity keeps the copy's timeline.
 fn identity_for(handle: &Handle, name: &str, history: &History) -> Result<Identity, Failure> {
