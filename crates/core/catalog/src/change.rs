@@ -155,6 +155,8 @@ pub struct Facts {
     pub conditions: BTreeMap<u64, (Health, Disk)>,
     /// For each node that does not receive from all others, the nodes that it misses: see [`Node::unheard`].
     pub unheard: BTreeMap<u64, Vec<u64>>,
+    /// The nodes that [lag](Node::is_lagging).
+    pub lagging: Vec<u64>,
     /// The replicas of the system range, and whether each votes. `None` while a change of them is in flight.
     pub replicas: Option<BTreeMap<u64, bool>>,
     /// Whether consensus would accept a [`VoteChange`] now.
@@ -234,7 +236,8 @@ impl Editor<'_, '_> {
             let condition = self.facts.conditions.get(&record.id).copied();
             let (health, disk) = condition.unwrap_or((Health::Silent, Disk::Ample));
             let unheard = self.facts.unheard.get(&record.id).cloned().unwrap_or_default();
-            Node { health, disk, unheard, ..record.node() }
+            let is_lagging = self.facts.lagging.contains(&record.id);
+            Node { health, disk, unheard, is_lagging, ..record.node() }
         };
         Ok(self.txn.node_records()?.iter().map(observed).collect())
     }

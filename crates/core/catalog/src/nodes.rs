@@ -348,11 +348,16 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result
 
 fn drain(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
     let (node, nodes) = (existing(editor.txn, change.id)?, editor.nodes()?);
-    let will_run = |other: &Node| other.is_up() && other.duty != Duty::Draining;
+    let will_run =
+        |other: &Node| other.is_up() && other.duty != Duty::Draining && !other.is_lagging;
     let losing = editor.facts.survey.dependents.losing_quorum(&nodes, node.id, will_run);
     if !losing.is_empty() && !change.force {
         let others = nodes.iter().filter(|other| other.id != node.id && !will_run(other));
-        let state = |other: &Node| if other.is_up() { "drained" } else { "down" };
+        let state = |other: &Node| match other.duty {
+            _ if !other.is_up() => "down",
+            Duty::Draining => "drained",
+            _ => "behind",
+        };
         let others: Vec<_> =
             others.map(|one| format!("{} is {}", one.label(), state(one))).collect();
         let has_broken_link = nodes.iter().any(|one| {
@@ -361,8 +366,12 @@ fn drain(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> 
         });
         // Test whether the quorums would be lost even with all nodes up. Ignore broken links for that, because a node that is down also
         // shows as unheard until it returns.
-        let recovered =
-            |one: &Node| Node { health: Health::Steady, unheard: Vec::new(), ..one.clone() };
+        let recovered = |one: &Node| Node {
+            health: Health::Steady,
+            unheard: Vec::new(),
+            is_lagging: false,
+            ..one.clone()
+        };
         let all_up: Vec<_> = nodes.iter().map(recovered).collect();
         let anyway = editor.facts.survey.dependents.losing_quorum(&all_up, node.id, |_| true);
         let advice = match others.is_empty() || anyway == losing {

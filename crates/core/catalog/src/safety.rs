@@ -3,6 +3,8 @@
 //! Reading all descriptors would take too long for a transaction. So a worker thread groups them by their nodes, and the transaction checks
 //! the groups against the current nodes. Two concurrent requests cannot both pass by mistake, because the second one sees the change of the
 //! first.
+//!
+//! All answers count a quorum with [`Working::has_quorum`], so `quorate status`, `can-stop`, a drain, the console and the chart agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -143,6 +145,16 @@ struct Group {
 pub struct Dependents(BTreeMap<Group, Sample>);
 
 impl Dependents {
+    /// Groups these ranges.
+    #[must_use]
+    pub fn of(ranges: &[Placed]) -> Self {
+        let mut dependents = Self::default();
+        for placed in ranges {
+            dependents.add(placed);
+        }
+        dependents
+    }
+
     /// Adds a range.
     pub fn add(&mut self, placed: &Placed) {
         let (Placed { keyspace, range }, placement) = (placed, placed.ruled());
@@ -170,61 +182,66 @@ impl Dependents {
         self.0.entry(group).or_default().add_range(keyspace, range);
     }
 
+    /// The keyspaces for which the node `id` cannot stop now.
+    #[must_use]
+    pub fn needing(&self, nodes: &[Node], id: u64) -> Sample {
+        self.losing_quorum(nodes, id, Node::will_run)
+    }
+
     /// The keyspaces that need the node `id` for a quorum: as a voter, or as the relay of a broken link. This includes the
-    /// catalog. Of the other nodes, only those that `will_run` count. A node that is down is not needed.
+    /// catalog. Of the other nodes, only those count that `will_run` and keep up. A node that is down is not needed.
     #[must_use]
     pub fn losing_quorum(&self, nodes: &[Node], id: u64, will_run: fn(&Node) -> bool) -> Sample {
-        let running = |stopped| {
-            nodes.iter().filter(move |node| node.id != stopped && (node.id == id || will_run(node)))
-        };
-        let (before, after) = (reachable(running(0).collect()), reachable(running(id).collect()));
-        let is_running = nodes.iter().any(|node| node.id == id && node.is_up());
-        let loses = |voters: &[u64], quarantined: &[u64]| {
-            let count =
-                voters.iter().filter(|&&voter| nodes.iter().any(|node| node.id == voter)).count();
-            let working = || voters.iter().filter(|voter| !quarantined.contains(voter));
-            let is_quorum = |reachable: &BTreeMap<u64, Vec<u64>>| {
-                let mut leaders = working().filter_map(|voter| reachable.get(voter));
-                leaders.any(|reached| {
-                    2 * working().filter(|voter| reached.contains(voter)).count() > count
-                })
-            };
-            is_running
-                && !is_quorum(&after)
-                && (working().any(|&voter| voter == id) || is_quorum(&before))
+        if !nodes.iter().any(|node| node.id == id && node.is_up()) {
+            return Sample::default();
+        }
+        let before = Working::of(nodes, |node| node.id == id || will_run(node) && !node.is_lagging);
+        let after = before.without(|node| node.id == id);
+        let loses = |voters: Voters| {
+            !after.has_quorum(&voters)
+                && (voters.usable.contains(&id) || before.has_quorum(&voters))
         };
         let mut sample = self.sample(|group| {
-            loses(&group.voters, &group.quarantined) || loses(&group.wanted, &group.quarantined)
+            let mut both = [&group.voters, &group.wanted].into_iter();
+            both.any(|ids| loses(Voters::new(nodes, ids, &group.quarantined)))
         });
-        let voters = nodes.iter().filter(|node| node.is_voter).map(|node| node.id);
-        sample.has_catalog = loses(&voters.collect::<Vec<_>>(), &[]);
+        sample.has_catalog = loses(Voters::of_catalog(nodes));
         sample
     }
 
-    /// What the cluster survives in addition to the nodes that are down. `None` if the catalog or a range has no quorum now.
+    /// What the cluster survives in addition to the nodes that are down or lag. `None` if the catalog or a range has no quorum now.
     #[must_use]
     pub fn margin(&self, nodes: &[Node]) -> Option<Margin> {
-        let by_id: BTreeMap<_, _> = nodes.iter().map(|node| (node.id, node)).collect();
-        let quorum_of = |group: &Group| {
-            let voters = group.voters.iter().filter_map(|id| by_id.get(id).copied());
-            Voters::new(voters, &group.quarantined)
+        let catalog = Voters::of_catalog(nodes);
+        let ranges: Vec<_> = (self.0.iter())
+            .map(|(group, sample)| (Voters::new(nodes, &group.voters, &group.quarantined), sample))
+            .collect();
+        let all = || ranges.iter().map(|(voters, _)| voters).chain([&catalog]);
+        let those = |matches: &dyn Fn(&Voters) -> bool| {
+            let mut found = Sample { has_catalog: matches(&catalog), ..Sample::default() };
+            for (_, sample) in ranges.iter().filter(|(voters, _)| matches(voters)) {
+                found.merge(sample);
+            }
+            found
         };
-        let catalog = Voters::new(nodes.iter().filter(|node| node.is_voter), &[]);
-        let ranges: Vec<_> = self.0.keys().map(quorum_of).collect();
-        let all = || ranges.iter().chain([&catalog]);
-        // `None` is less than any number.
-        let spare = all().map(Voters::spare).min()??;
-        let mut weakest = self.sample(|group| quorum_of(group).spare() == Some(spare));
-        weakest.has_catalog = catalog.spare() == Some(spare);
+        let running = Working::of(nodes, Node::is_up);
+        if all().any(|voters| running.among(voters).count() < voters.quorum) {
+            return None;
+        }
+        let working = running.without(|node| node.is_lagging);
+        let spare = all().map(|voters| working.spare(voters)).min()?;
+        let weakest = those(&|voters| working.spare(voters) == spare);
 
         let mut tiers = Vec::new();
         let mut weak_tier = None;
         for (key, places) in places(nodes.iter().filter(|node| !node.name.is_empty())) {
-            if all().all(|voters| voters.survive(key)) {
+            let lost: BTreeSet<_> = nodes.iter().map(|node| node.tiers_to(key)).collect();
+            let remains = |&place| working.without(|node| node.tiers_to(key) == place);
+            let remaining: Vec<_> = lost.iter().map(remains).collect();
+            let stopped = those(&|voters| !remaining.iter().all(|rest| rest.has_quorum(voters)));
+            if stopped.is_empty() {
                 tiers.push(key.to_owned());
             } else if places > 1 && weak_tier.is_none() {
-                let mut stopped = self.sample(|group| !quorum_of(group).survive(key));
-                stopped.has_catalog = !catalog.survive(key);
                 weak_tier = Some((key.to_owned(), stopped));
             }
         }
@@ -256,30 +273,73 @@ impl Dependents {
 }
 
 /// The voters of one range.
-struct Voters<'a> {
-    working: Vec<&'a Node>,
+struct Voters {
+    /// The nodes of those that are not quarantined.
+    usable: Vec<u64>,
     quorum: usize,
 }
 
-impl<'a> Voters<'a> {
-    fn new(all: impl Iterator<Item = &'a Node> + Clone, quarantined: &[u64]) -> Self {
+impl Voters {
+    fn new(nodes: &[Node], ids: &[u64], quarantined: &[u64]) -> Self {
+        let all = ids.iter().copied().filter(|&id| nodes.iter().any(|node| node.id == id));
         let quorum = all.clone().count() / 2 + 1;
-        let working = all.filter(|node| node.is_up() && !quarantined.contains(&node.id)).collect();
-        Self { working, quorum }
+        Self { usable: all.filter(|id| !quarantined.contains(id)).collect(), quorum }
     }
 
-    /// How many more of them may fail. `None` if they have no quorum.
-    fn spare(&self) -> Option<usize> {
-        self.working.len().checked_sub(self.quorum)
+    fn of_catalog(nodes: &[Node]) -> Self {
+        let ids = nodes.iter().filter(|node| node.is_voter).map(|node| node.id);
+        Self::new(nodes, &Vec::from_iter(ids), &[])
+    }
+}
+
+/// The nodes that count for quorums and as relays, by their ids.
+struct Working<'a>(BTreeMap<u64, &'a Node>);
+
+impl<'a> Working<'a> {
+    fn of(nodes: &'a [Node], counts: impl Fn(&Node) -> bool) -> Self {
+        Self(nodes.iter().filter(|node| counts(node)).map(|node| (node.id, node)).collect())
     }
 
-    /// Whether they keep their quorum without any one tier that has this key.
-    fn survive(&self, key: &str) -> bool {
-        self.working.iter().all(|lost| {
-            let others = self.working.iter().filter(|one| one.tiers_to(key) != lost.tiers_to(key));
-            others.count() >= self.quorum
+    fn without(&self, is_lost: impl Fn(&Node) -> bool) -> Self {
+        Self(
+            self.0
+                .iter()
+                .filter(|(_, node)| !is_lost(node))
+                .map(|(&id, &node)| (id, node))
+                .collect(),
+        )
+    }
+
+    fn among(&self, voters: &Voters) -> impl Iterator<Item = &'a Node> {
+        voters.usable.iter().filter_map(|id| self.0.get(id).copied())
+    }
+
+    /// Whether one of the voters reaches a quorum of them, directly or through one relay.
+    fn has_quorum(&self, voters: &Voters) -> bool {
+        let reaches = |one, other| {
+            let relays = |relay: &&Node| are_linked(one, relay) && are_linked(relay, other);
+            are_linked(one, other) || self.0.values().any(relays)
+        };
+        self.among(voters).any(|leader| {
+            self.among(voters).filter(|&other| reaches(leader, other)).count() >= voters.quorum
         })
     }
+
+    /// How many more nodes may fail, whichever they are. If a link between the voters is broken, this promises at most one.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn spare(&self, voters: &Voters) -> usize {
+        let spare = self.among(voters).count().saturating_sub(voters.quorum);
+        // broken MarginIgnoresRelays: return spare;
+        if self.among(voters).all(|one| self.among(voters).all(|other| are_linked(one, other))) {
+            return spare;
+        }
+        let survives = |&id: &u64| self.without(|node| node.id == id).has_quorum(voters);
+        spare.min(self.0.keys().all(survives).into())
+    }
+}
+
+fn are_linked(one: &Node, other: &Node) -> bool {
+    !one.unheard.contains(&other.id) && !other.unheard.contains(&one.id)
 }
 
 /// The keys of the tiers that all these nodes have, the widest first. Each comes with the number of its different tiers, or *places*.
@@ -290,16 +350,4 @@ pub fn places<'a>(nodes: impl Iterator<Item = &'a Node> + Clone) -> Vec<(&'a str
         Some((key, all?.len()))
     };
     first.tier_keys().filter_map(with_count).collect()
-}
-
-/// Returns, for each of these nodes, the nodes that it reaches directly or through one relay among them. Each node reaches itself.
-fn reachable(nodes: Vec<&Node>) -> BTreeMap<u64, Vec<u64>> {
-    let is_whole = |one: &Node, other: &Node| {
-        !one.unheard.contains(&other.id) && !other.unheard.contains(&one.id)
-    };
-    let reaches =
-        |one, other| nodes.iter().any(|relay| is_whole(one, relay) && is_whole(relay, other));
-    let reached =
-        |one| nodes.iter().filter(|other| reaches(one, other)).map(|other| other.id).collect();
-    nodes.iter().map(|&one| (one.id, reached(one))).collect()
 }

@@ -72,6 +72,7 @@ pub use jobs::loads::{Permit, Progress};
 pub use jobs::reconciliation::Reconciliation;
 pub use keyspace::times::CLOCK_ERROR_MAX;
 pub use nodes::Nodes;
+pub use nodes::lag::lag_patience;
 pub use nodes::links::{Links, Relay};
 pub use nodes::observer::Contact;
 pub use nodes::quorum::{MissingMember, QuorumReport};
@@ -377,8 +378,16 @@ impl Control {
         self.known.view.links.choose_distant(now, partners, linger.max(DISTANT_AFTER_MIN))
     }
 
+    /// Replaces the nodes whose voters do not keep up, in the ranges that a shard leads.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub fn set_lagging(&mut self, shard: usize, nodes: BTreeSet<NodeId>) {
+        // broken CountsLaggingReplicas: return;
+        self.observer.lag.shard_reports(shard, nodes);
+    }
+
     /// A peer has reported on itself.
-    pub fn peer_reports(&mut self, now: Duration, peer: NodeId, report: NodeReport) {
+    pub fn peer_reports(&mut self, now: Duration, peer: NodeId, mut report: NodeReport) {
+        self.observer.lag.peer_reports(now, peer, std::mem::take(&mut report.lagging));
         if let Some(unix_time_ms) = report.unix_time_ms {
             self.clocks.peer_reports(now, peer, unix_time_ms);
         }

@@ -40,6 +40,9 @@ pub struct NodeReport {
     /// Absent if the node knows no bound for the error of that clock.
     #[prost(message, optional, tag = "13")]
     pub(crate) clock_bound: Option<crate::bounds::BoundReport>,
+    /// The nodes whose voters do not keep up, in the ranges that this node leads.
+    #[prost(fixed64, repeated, tag = "14")]
+    pub(crate) lagging: Vec<u64>,
 }
 
 /// The shards of a node that have been stalled for a while.

@@ -191,6 +191,7 @@ pub struct Shard<E: Engine> {
     erasures: Erasures,
     quarantine: ReplicaQuarantine,
     moves: Moves,
+    laggards: cluster::laggards::Laggards,
 
     jobs: Jobs,
     backups: backups::Backups<E>,
@@ -317,6 +318,7 @@ impl<E: Engine> Shard<E> {
             lifecycle: Lifecycle::default(),
             erasures: Erasures::default(),
             moves: Moves::default(),
+            laggards: cluster::laggards::Laggards::default(),
             jobs: Jobs::default(),
             copies: BTreeMap::new(),
             has_begun: false,
@@ -663,7 +665,10 @@ impl<E: Engine> Shard<E> {
             Timer::CancelStalledMoves => self.cancel_stalled_moves(now),
             Timer::ReconcileIndexes => self.reconcile_indexes(now),
             Timer::MeasureQueues => self.measure_queues(now)?,
-            Timer::ReportProblems => self.report_problems(now)?,
+            Timer::ReportProblems => {
+                self.report_laggards(now);
+                self.report_problems(now)?;
+            }
             Timer::FindProblems => {
                 if let Some(control) = self.informed_control(now) {
                     control.find_problems(now);

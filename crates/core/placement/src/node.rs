@@ -27,6 +27,8 @@ pub struct Node {
     pub relay: u64,
     /// The nodes whose messages do not reach this node directly, according to its last report.
     pub unheard: Vec<u64>,
+    /// Whether a leader has found that a voter on this node does not keep up. The node then counts for no margin.
+    pub is_lagging: bool,
 }
 
 /// What a node may have.
@@ -95,6 +97,12 @@ impl Node {
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.health <= Health::Returned
+    }
+
+    /// Whether another node may stop and rely on this one: it has caught up, and its operator is not about to stop it.
+    #[must_use]
+    pub fn will_run(&self) -> bool {
+        self.health <= Health::Suspect && self.duty != Duty::Draining && !self.is_lagging
     }
 
     /// Whether it is a full member that may be running, but has not stored its name and locality in the catalog yet.

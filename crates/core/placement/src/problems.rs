@@ -39,6 +39,8 @@ pub enum Problem {
         /// How many of them have nodes that pass the constraints.
         found: usize,
     },
+    /// The node with this name could take a replica that the range lacks, but it is drained.
+    Drained(String),
     /// The leader does not pass the first preference, which is this filter.
     LeaderPreference(String),
 }
@@ -67,6 +69,7 @@ impl fmt::Display for Problem {
                 "would not survive the loss of a {tier}: this needs replicas in {needs} of them, and {found} have \
                  suitable nodes"
             ),
+            Self::Drained(node) => write!(f, "node {node} takes no replica while it is drained"),
             Self::LeaderPreference(filter) => write!(f, "the leader is not in {filter}"),
         }
     }
@@ -99,8 +102,18 @@ pub fn problems(rules: &Rules, placement: &Placement, leader: u64, nodes: &[Node
         0 => rules.target().min(nodes.iter().filter(stays).count()),
         _ => rules.target(),
     };
+    // A drained node gets no new replica.
+    let unused = suitable.clone().filter(|node| own.iter().all(|own| own.id != node.id));
+    let drained = |helps: &dyn Fn(&Node) -> bool| {
+        let mut helpful = unused.clone().filter(|node| helps(node));
+        let first = helpful.clone().next()?;
+        helpful
+            .all(|node| node.duty == Duty::Draining)
+            .then(|| Problem::Drained(first.name.clone()))
+    };
     if own.len() < needs {
         problems.push(Problem::TooFew { has: own.len(), needs, nodes: suitable.clone().count() });
+        problems.extend(drained(&|_| true));
     }
     if !rules.survive.is_empty() && (Misfit::of(rules, &own).crowded > 0 || own.len() < 3) {
         let places: BTreeSet<_> =
@@ -111,6 +124,11 @@ pub fn problems(rules: &Rules, placement: &Placement, leader: u64, nodes: &[Node
             needs,
             found: places.len(),
         });
+        let is_elsewhere = |node: &Node| {
+            own.iter().all(|own| own.tiers_to(&rules.survive) != node.tiers_to(&rules.survive))
+        };
+        let cause = drained(&is_elsewhere).filter(|cause| !problems.contains(cause));
+        problems.extend(cause);
     }
     if node(leader).is_some_and(|leader| rules.leader_rank(leader) > 0) {
         problems.push(Problem::LeaderPreference(rules.leader_preferences[0].clone()));

@@ -69,13 +69,11 @@ fn evaluate(
 ) -> Result<pb::PreviewResponse, Error> {
     let view = handle.view();
     let nodes = handle.nodes();
-    let mut dependents = Dependents::default();
-    for placed in census.ranges.iter() {
-        dependents.add(placed);
-    }
+    let dependents = Dependents::of(&census.ranges);
     let facts = Facts {
         unix_time_s: unix_time().as_secs(),
         conditions: nodes.iter().map(|node| (node.id, (node.health, node.disk))).collect(),
+        lagging: nodes.iter().filter(|node| node.is_lagging).map(|node| node.id).collect(),
         unheard: nodes.iter().map(|node| (node.id, node.unheard.clone())).collect(),
         smallest_disk_bytes: handle.status().smallest_disk_bytes,
         survey: Survey {

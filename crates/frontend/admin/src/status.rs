@@ -8,7 +8,7 @@ use api::{Context, Failure};
 use catalog::{Catalog as _, Dependents, Placed};
 use keyspace::Error;
 use node::{Handle, ProblemKind};
-use placement::{Duty, Health, Node};
+use placement::{Health, Node};
 use proto::quorate::v1 as pb;
 
 use crate::keyspaces::administer_locally;
@@ -77,11 +77,7 @@ pub(crate) fn observer(handle: &Handle) -> pb::Observer {
 
 /// What a cluster with these ranges survives.
 pub(crate) fn margin(ranges: &[Placed], nodes: &[Node]) -> Option<pb::Margin> {
-    let mut dependents = Dependents::default();
-    for placed in ranges {
-        dependents.add(placed);
-    }
-    let margin = dependents.margin(nodes)?;
+    let margin = Dependents::of(ranges).margin(nodes)?;
     let text = margin.to_string();
     Some(pb::Margin {
         nodes: margin.nodes.try_into().unwrap_or(u32::MAX),
@@ -110,7 +106,7 @@ pub(crate) async fn events(
 }
 
 /// Why the node `id` must not stop now, if any keyspace would lose its quorum, or if a certificate would keep nodes apart afterwards. A
-/// node that is drained or still catches up does not count for a quorum.
+/// node that is drained or does not keep up does not count for a quorum.
 ///
 /// # Errors
 /// If the node does not exist, or the catalog cannot be read.
@@ -122,25 +118,23 @@ pub async fn why_not_stop(handle: &Handle, id: u64) -> Result<Option<String>, Fa
     if let Some(one) = problems.iter().find(|one| one.kind == ProblemKind::RefusedCertificate) {
         return Ok(Some(one.text.clone()));
     }
-    let will_run = |node: &Node| node.health <= Health::Suspect && node.duty != Duty::Draining;
     let describe = |node: &Node| match node.health {
         _ if node.id == id => None,
-        _ if will_run(node) => {
+        _ if node.will_run() => {
             let is_up = |other: &u64| nodes.iter().any(|one| one.id == *other && one.is_up());
             node.unheard.iter().any(is_up).then(|| format!(", {} has a broken link", node.label()))
         }
         _ if node.name.is_empty() => Some(format!(", {} has not started yet", node.label())),
+        Health::Steady | Health::Suspect if node.is_lagging => {
+            Some(format!(", {} does not keep up", node.label()))
+        }
         Health::Steady | Health::Suspect => Some(format!(", {} is drained", node.label())),
         Health::Returned => Some(format!(", {} is catching up", node.label())),
         _ => Some(format!(", {} is down", node.label())),
     };
     let others: String = nodes.iter().filter_map(describe).collect();
     let losing = run_blocking(move || {
-        let mut dependents = Dependents::default();
-        for placed in &catalog.all_placed()? {
-            dependents.add(placed);
-        }
-        Ok::<_, Error>(dependents.losing_quorum(&nodes, id, will_run))
+        Ok::<_, Error>(Dependents::of(&catalog.all_placed()?).needing(&nodes, id))
     });
     let losing = losing.await??;
     let others = others.replacen(',', ":", 1);

@@ -89,6 +89,7 @@ fn observe(leader: &mut Leader, connected: &[u64]) {
         matched: others.map(|id| (*id, 100)).collect(),
         last_index: 100,
         unheard: [].into(),
+        lagging: Vec::new(),
         conditions: connected.iter().map(|id| (*id, (Health::Steady, Disk::Ample))).collect(),
         replicas: None,
         smallest_disk_bytes: 0,

@@ -90,6 +90,29 @@ fn the_relay_of_a_broken_link_is_needed_and_so_is_the_last_replica() {
 }
 
 #[test]
+fn the_margin_promises_one_node_exactly_if_each_can_stop() {
+    let ids = [LEADER, 8, 9, 10, 11];
+    let dependents = Dependents::of(&with_keyspaces(&ids).view().all_placed().unwrap());
+    let links: Vec<_> = (0..5).flat_map(|one| (0..one).map(move |other| (one, other))).collect();
+    let mut promises = 0;
+    for (lagging, broken) in (0..6).flat_map(|lagging| (0..1 << 10).map(move |all| (lagging, all)))
+    {
+        let mut nodes = ids.map(|id| placement::Node { id, is_voter: true, ..Default::default() });
+        if let Some(node) = nodes.get_mut(lagging) {
+            node.is_lagging = true;
+        }
+        for (_, &(one, other)) in links.iter().enumerate().filter(|(at, _)| broken >> at & 1 == 1) {
+            nodes[one].unheard.push(ids[other]);
+        }
+        let is_promised = dependents.margin(&nodes).unwrap().nodes > 0;
+        let can_stop = ids.iter().all(|&id| dependents.needing(&nodes, id).is_empty());
+        assert_eq!(is_promised, can_stop, "{nodes:?}");
+        promises += u32::from(is_promised);
+    }
+    assert!(promises > 10, "{promises}");
+}
+
+#[test]
 fn the_margin_is_that_of_the_weakest_range_and_the_catalog_is_no_keyspace() {
     let view = cluster(&[LEADER, 8, 9], Limits::default()).view();
     let mut dependents = Dependents::default();

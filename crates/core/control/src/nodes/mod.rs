@@ -4,10 +4,12 @@
 //! |---|---|
 //! | `observer` | which nodes are up, and what this one reports about itself |
 //! | `health` | when a node is trusted again |
+//! | `lag` | which nodes have replicas that do not keep up |
 //! | `links` | which node relays around a broken link |
 //! | `quorum` | when the log reports that the catalog has no leader |
 
 mod health;
+pub(crate) mod lag;
 pub(crate) mod links;
 pub(crate) mod observer;
 pub(crate) mod quorum;

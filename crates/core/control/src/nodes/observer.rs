@@ -7,6 +7,7 @@ use multiraft::{NodeId, WriteId};
 use placement::{Disk, Duty};
 
 use super::health::{History, Seen};
+use super::lag::Lag;
 use super::{Condition, Nodes, STEADY_AFTER_TIMEOUTS};
 use crate::disk::DiskUse;
 use crate::disk::latency::Latency;
@@ -34,6 +35,7 @@ pub(crate) struct Observer {
     /// The shards that do not answer, and since when.
     pub(crate) stalled_shards: BTreeMap<usize, Duration>,
     pub(crate) deleted_keyspaces: u64,
+    pub(crate) lag: Lag,
     /// Whether a node has changed, or accepts leaderships again.
     is_changed: bool,
     histories: BTreeMap<NodeId, History>,
@@ -115,6 +117,7 @@ impl Observer {
             stalled_shards,
             is_catching_up,
             refused_keyspaces: view.refused_keyspaces.clone(),
+            lagging: Vec::from_iter(self.lag.own()),
         }
     }
 
@@ -180,6 +183,7 @@ impl Observer {
         let is_cut_off =
             2 * reached.iter().filter(|&&is_reached| is_reached).count() <= reached.len();
 
+        let lagging = self.lag.all(now, config.election_timeout);
         let mut all = std::mem::take(&mut view.nodes.all);
         for (node, is_reached) in all.iter_mut().zip(reached) {
             let id = NodeId(node.id);
@@ -201,6 +205,7 @@ impl Observer {
             );
             self.is_changed |= update(&mut node.refused_keyspaces, view.refused_by(id).to_vec());
             self.is_changed |= update(&mut node.unheard, view.links.unheard_by(id).to_vec());
+            self.is_changed |= update(&mut node.is_lagging, lagging.contains(&node.id));
         }
         let disks = all.iter().filter_map(|node| self.disks.get(&NodeId(node.id)));
         let smallest_mib = disks.map(|disk| disk.size_mib).filter(|&mib| mib > 0).min();

@@ -5,6 +5,7 @@
 //! | `catch_up` | when the replicas have caught up after a start |
 //! | `moves` | on the leader of a range: its next step towards that placement |
 //! | `stalls` | on the same leader: which moves make no progress |
+//! | `laggards` | on the same leader: which voters do not keep up |
 //! | `recovery` | what a replica does after the loss of its quorum |
 //! | `erase` | when a replica that has moved is erased |
 //! | `quarantine` | which replicas do not start, because they have crashed this node |
@@ -17,6 +18,7 @@ pub(super) mod catch_up;
 
 pub(super) mod erase;
 
+pub(super) mod laggards;
 pub(super) mod lifecycle;
 pub(super) mod moves;
 pub(super) mod quarantine;
@@ -24,6 +26,7 @@ pub(super) mod quarantine;
 pub(super) mod recovery;
 mod stalls;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,9 +40,11 @@ use multiraft::{NodeId, RangeId, Replica};
 use mvcc::engine::Engine;
 use raft::{MembershipStep, PeerFlow, ReplicaId};
 
+use self::laggards::Followers;
 use self::moves::MoveStep;
 use self::recovery::{RecoveryStep, must_remove};
 use self::stalls::Progress;
+use crate::range::replicas::node_of;
 use crate::range::table::state_error;
 use crate::shards::Notice;
 use crate::split::split_or_merge::Examined;
@@ -116,6 +121,31 @@ impl<E: Engine> Shard<E> {
             problems.push(Problem::new(ProblemKind::StuckMove, name, text, remedy).of([name]));
         }
         self.moves.stalled = problems;
+    }
+
+    /// Tells control which nodes have voters that do not keep up.
+    pub(super) fn report_laggards(&mut self, now: Duration) {
+        let catalog = self.catalog();
+        let observe = |range| {
+            let replica = self.shared.store.replica(range).filter(|own| own.raft().is_leader())?;
+            let raft = replica.raft();
+            let behind = raft.peers().filter(|peer| {
+                peer.matched < raft.committed() && raft.membership().is_voter(peer.id)
+            });
+            let mut matched: BTreeMap<_, _> =
+                behind.map(|peer| (node_of(replica, peer.id), peer.matched)).collect();
+            // The margin knows a quarantined replica, and the other replicas of its node still count.
+            if !matched.is_empty()
+                && let Ok(Some(placed)) = catalog.placed(range)
+            {
+                matched.retain(|node, _| !placed.range.placement.is_quarantined_on(node.0));
+            }
+            Some(Followers { committed: raft.committed(), matched })
+        };
+        let patience = control::lag_patience(self.shared.config.replica.election_timeout);
+        let awake = self.groups.iter_after(None).map(|(range, _)| range);
+        let nodes = self.laggards.check(now, patience, awake, observe);
+        self.notify(now, Notice::Lagging(nodes));
     }
 
     /// Takes the next steps, if a check is due.

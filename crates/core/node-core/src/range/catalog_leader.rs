@@ -114,6 +114,10 @@ impl<E: Engine> Turn<'_, E> {
                 .filter(|node| !node.unheard.is_empty())
                 .map(|node| (node.id, node.unheard.clone()))
                 .collect(),
+            lagging: (shared.node.nodes.all.iter())
+                .filter(|node| node.is_lagging)
+                .map(|node| node.id)
+                .collect(),
             conditions: control
                 .trusted_nodes(now)
                 .iter()

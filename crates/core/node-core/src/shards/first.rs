@@ -364,6 +364,7 @@ impl<E: Engine> Shard<E> {
         match notice {
             Notice::Ask(request) => self.ask(now, SYSTEM_RANGE, *request),
             Notice::Problems(found) => first.control.set_range_problems(from.0, found),
+            Notice::Lagging(nodes) => first.control.set_lagging(from.0, nodes),
             Notice::Partners(partners) => {
                 let distant = first.control.choose_distant(now, partners);
                 self.shared.store.set_distant_peers(now, distant);

@@ -98,6 +98,8 @@ pub(super) enum Notice {
     /// A request for the catalog.
     Ask(Box<Request>),
     Problems(Vec<Problem>),
+    /// The nodes whose voters do not keep up.
+    Lagging(BTreeSet<NodeId>),
     Loads(Vec<RangeLoad>),
     Backups(backup::Report),
     /// See [`multiraft::Store::partners`].
