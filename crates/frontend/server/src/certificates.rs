@@ -1,17 +1,20 @@
 //! Shows in metrics, in the console and in the log when certificates expire: those in the files of this node, and those of its clients.
-//! Also reports the files that have changed, and that the node cannot use.
+//! Also reports the files that have changed, and that the node cannot use, and the clients that refuse its certificate.
 
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
 
 use admin::Admin;
-use net::tls::{Acceptor, Certificate, Expiry, ExpiryWarnings, ReloadFailure};
+use net::tls::{Acceptor, Certificate, Expiry, ExpiryWarnings, Rejection, ReloadFailure};
 use node::{Handle, Problem, ProblemKind};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use proto::quorate::v1::CertificateFile;
+
+use crate::refusals::Refusals;
 
 /// How often the node looks at its files, so that the metric follows a replacement without a new connection.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,6 +26,7 @@ pub(crate) struct Certificates {
     of_clients: ExpiryWarnings,
     expiries: Family<[(&'static str, String); 1], Gauge>,
     expiring_clients: Counter,
+    refusals: Mutex<Refusals>,
 }
 
 impl Certificates {
@@ -39,7 +43,13 @@ impl Certificates {
             "Connections of clients whose certificate expires within --cert-expiry-warning",
             Counter::clone(&expiring_clients),
         );
-        Arc::new(Self { of_files, of_clients, expiries, expiring_clients })
+        Arc::new(Self {
+            of_files,
+            of_clients,
+            expiries,
+            expiring_clients,
+            refusals: Mutex::default(),
+        })
     }
 
     /// Checks the certificate of a new connection.
@@ -47,6 +57,19 @@ impl Certificates {
         if self.of_clients.check(certificate, "a client", SystemTime::now()) {
             self.expiring_clients.inc();
         }
+    }
+
+    /// Examines why the handshake with a client has failed.
+    pub(crate) fn check_failure(&self, client: net::Remote, error: &std::io::Error) {
+        if let (net::Remote::Tcp(address), Some(Rejection::There(_))) =
+            (client, Rejection::of(error))
+        {
+            self.refusals().add(Instant::now(), address.ip());
+        }
+    }
+
+    fn refusals(&self) -> MutexGuard<'_, Refusals> {
+        self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Regularly checks the files for clients and for peers.
@@ -67,6 +90,7 @@ impl Certificates {
             failures.sort();
             failures.dedup_by(|later, first| later.file == first.file);
             problems.extend(failures.iter().map(|failure| reload_problem(&node, failure)));
+            problems.extend(refusal_problem(&node, &self.refusals().lasting(Instant::now())));
             *admin.certificates() = files;
             if std::mem::replace(&mut reported, problems.clone()) != problems {
                 node.set_problems(ProblemKind::Certificate, problems);
@@ -100,6 +124,21 @@ impl Certificates {
         }
         files
     }
+}
+
+fn refusal_problem(node: &Handle, clients: &[IpAddr]) -> Option<Problem> {
+    let own = node.label();
+    let others = match clients.len().checked_sub(1)? {
+        0 => String::new(),
+        count => format!(" and {count} other addresses"),
+    };
+    let text = format!(
+        "clients at {}{others} refuse the certificate of node {own}, so they cannot connect",
+        clients[0]
+    );
+    let remedy = "give them the authority of this certificate, and restart those that read it only once, such as a Kubernetes API server. \
+                  Also check that it names the host that they dial. This problem ends three minutes after their last attempt";
+    Some(Problem::new(ProblemKind::Certificate, &format!("{own}:refused"), text, remedy))
 }
 
 fn reload_problem(node: &Handle, ReloadFailure { file, reason }: &ReloadFailure) -> Problem {

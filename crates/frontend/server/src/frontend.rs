@@ -218,7 +218,7 @@ impl Frontend {
     /// Waits until the server has to stop.
     pub(crate) async fn draining(&self) {
         // An error means that the server was dropped without a shutdown.
-        let _ = self.drain.clone().wait_for(|drain| *drain).await;
+        drop(self.drain.clone().wait_for(|drain| *drain).await);
     }
 
     /// The current time of the clock that the HTTP/2 connections use.
@@ -296,6 +296,7 @@ impl Frontend {
             let mut io = match &self.tls {
                 Some(acceptor) if client.tls => {
                     acceptor.accept(socket).await.inspect_err(|error| {
+                        self.certificates.check_failure(client.peer, error);
                         if acceptor.is_worth_logging(client.peer, error) {
                             let peer = client.peer;
                             tracing::warn!(%peer, %error, "rejected connection on client endpoint");
@@ -482,7 +483,7 @@ async fn linger(
         }
     };
     // The result does not matter, because the connection has ended.
-    let _ = tokio::time::timeout(LINGER, rest).await;
+    let _ended_or_timed_out = tokio::time::timeout(LINGER, rest).await;
     Ok(())
 }
 

@@ -38,6 +38,7 @@ mod http;
 mod listen;
 mod peer_certificates;
 mod ports;
+mod refusals;
 mod request;
 mod server;
 mod waiting;

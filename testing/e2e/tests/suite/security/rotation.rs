@@ -408,3 +408,22 @@ fn backups_continue_while_their_credentials_and_their_key_change() {
         Ok(())
     })());
 }
+
+#[test]
+#[ignore = "night: a client must keep trying for ten seconds"]
+fn a_client_that_refuses_the_certificate_of_a_node_is_a_problem() -> Result<()> {
+    let site = Site::start()?;
+    site.secrets.create_authority("other")?;
+    let url = format!("{}/version", site.cluster.servers[1].settings.client_url());
+    e2e::follow::eventually("the problem", || {
+        let mut stale = Command::new("curl");
+        stale.arg("--cacert").arg(site.secrets.path("other/ca.crt")).arg(&url);
+        ensure!(!stale.output()?.status.success());
+        let status = site.run(0, "status")?;
+        ensure!(
+            status.contains("clients at 127.0.0.1 refuse the certificate of node m2"),
+            "{status}"
+        );
+        Ok(())
+    })
+}
