@@ -13,8 +13,7 @@ use crate::run::{Steps, Task, cargo, program, tool};
 use crate::runner::{self, Runner};
 use crate::suite::{self, Suite, Test, Tier};
 use crate::{
-    crates, diary, e2e, features, formats, links, linters, metadata, night, package, readme, site,
-    sources,
+    crates, diary, e2e, features, formats, links, linters, metadata, night, readme, site, sources,
 };
 
 /// The options of the simulator, and the number of new seeds for each change.
@@ -97,16 +96,6 @@ pub(crate) fn after_test() -> Result<()> {
     steps.run("new simulator seeds", || new_seeds(&suite))?;
     if e2e::wanted() {
         steps.run("the README's commands", || readme::run(readme::Extent::Quick))?;
-        steps.run("links in the documentation", || {
-            let doc = ["doc", "--workspace", "--no-deps", "--locked", "--quiet"];
-            cargo(&doc).env("RUSTDOCFLAGS", "--deny warnings").run()
-        })?;
-        steps.run("generated code", || {
-            if_changed(&checkout, "generated code", &["proto"], generated_code)
-        })?;
-        steps.run("packaged libraries", || {
-            if_changed(&checkout, "packaged libraries", &package::directories()?, package::run)
-        })?;
         passed += steps.run("end to end", || {
             let mut runner = e2e::runner(&suite, &e2e::server(&suite)?)?;
             // `.ci/install night` installs the older versions.
@@ -211,23 +200,6 @@ fn memory_of(checkout: &Checkout, name: &str, inputs: &[String]) -> Result<Memor
     checkout.memory(name, &inputs)
 }
 
-/// Runs a check, unless it has passed with the present code of these crates and of their dependencies.
-fn if_changed(
-    checkout: &Checkout,
-    name: &str,
-    crates: &[impl AsRef<str>],
-    check: fn() -> Result<()>,
-) -> Result<()> {
-    let crates: Vec<&str> = crates.iter().map(AsRef::as_ref).collect();
-    let memory = memory_of(checkout, name, &metadata::paths_of(&metadata::workspace()?, &crates)?)?;
-    if memory.has_passed() {
-        println!("skipped: the code has not changed");
-        return Ok(());
-    }
-    check()?;
-    memory.note()
-}
-
 fn format() -> Result<()> {
     cargo(&["fmt", "--all", "--check"]).run()?;
     cargo(&["fmt", "--manifest-path", LIBFUZZER, "--check"]).run()
@@ -260,9 +232,15 @@ pub(crate) fn licenses() -> Result<()> {
 
 /// Compares the code in the crate `proto` with its `.proto` files. The generator takes long to compile, so this is not part
 /// of the tests that a new user runs.
-fn generated_code() -> Result<()> {
+pub(crate) fn generated_code() -> Result<()> {
     let test = ["test", "--locked", "--test", "generated"];
     cargo(&[&test[..], &["--package", "quorate-proto", "--features", "generate"]].concat()).run()
+}
+
+/// Builds the documentation of all crates, which fails for a broken link.
+pub(crate) fn documentation() -> Result<()> {
+    let doc = ["doc", "--workspace", "--no-deps", "--locked", "--quiet"];
+    cargo(&doc).env("RUSTDOCFLAGS", "--deny warnings").run()
 }
 
 fn new_seeds(suite: &Suite) -> Result<()> {

@@ -28,12 +28,6 @@ pub(crate) fn run() -> Result<()> {
     result
 }
 
-/// The directory names of the crates that [`run`] packages, and that of this check itself.
-pub(crate) fn directories() -> Result<Vec<String>> {
-    let published = workspace()?.into_iter().filter(|package| package.published.is_some());
-    Ok(published.map(|package| package.directory).chain(["xtask".to_owned()]).collect())
-}
-
 fn names() -> Result<Vec<String>> {
     Ok(workspace()?.into_iter().filter_map(|package| package.published).collect())
 }

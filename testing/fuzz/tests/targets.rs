@@ -56,25 +56,25 @@ fn check_targets(first: usize, step: usize) {
 }
 
 #[test]
-#[ignore = "ci: slow without optimization"]
+#[ignore = "night: slow without optimization"]
 fn targets_have_all_properties_1() {
     check_targets(0, 4);
 }
 
 #[test]
-#[ignore = "ci: slow without optimization"]
+#[ignore = "night: slow without optimization"]
 fn targets_have_all_properties_2() {
     check_targets(1, 4);
 }
 
 #[test]
-#[ignore = "ci: slow without optimization"]
+#[ignore = "night: slow without optimization"]
 fn targets_have_all_properties_3() {
     check_targets(2, 4);
 }
 
 #[test]
-#[ignore = "ci: slow without optimization"]
+#[ignore = "night: slow without optimization"]
 fn targets_have_all_properties_4() {
     check_targets(3, 4);
 }

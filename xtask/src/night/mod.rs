@@ -77,7 +77,7 @@ const NIGHT: Series = Series {
 type Job = (&'static str, fn(&Night<'_>) -> Result<String>);
 
 /// The jobs that need no long build. The jobs that consist of tests are in [`test_jobs`].
-const JOBS: [Job; 9] = [
+const JOBS: [Job; 11] = [
     ("broken variants", |night| Ok(format!("{} caught", variants::run(night.suite, true)?))),
     ("seeds of the Raft core", |night| night.raft_seeds()),
     ("faults on real processes", |night| night.faults(&["--members", "3"], "3 members")),
@@ -96,6 +96,8 @@ const JOBS: [Job; 9] = [
         Ok("the store and the libraries".to_owned())
     }),
     ("macOS", |_| macos::check().map(|compiler| format!("cargo check with {compiler}"))),
+    ("links in the documentation", |_| ci::documentation().map(|()| "all crates".to_owned())),
+    ("generated code", |_| ci::generated_code().map(|()| "all messages".to_owned())),
     ("packaged libraries", |_| package::run().map(|()| "a store that is killed".to_owned())),
 ];
 

@@ -49,7 +49,7 @@ fn check_events(events: &[TraceEvent]) {
 }
 
 #[test]
-#[ignore = "ci: slow without optimization"]
+#[ignore = "night: slow without optimization"]
 fn recording_a_trace_does_not_change_the_simulation() {
     let (mut statuses, mut cut, mut lost, mut missed) = (BTreeSet::new(), 0, 0, 0);
     for seed in 1..=20 {
@@ -75,7 +75,7 @@ fn recording_a_trace_does_not_change_the_simulation() {
 
 /// When the story reports a new leader, the trace must contain its status at the same time.
 #[test]
-#[ignore = "ci: slow without optimization"]
+#[ignore = "night: slow without optimization"]
 fn traces_contain_new_leaders() {
     let mut leaders = 0;
     for seed in 1..=10 {
