@@ -1,6 +1,6 @@
 //! Faults of disks: a small file system that tests can fill, slow syncs, and wrong data.
 //!
-//! The file system is a tmpfs, and mounting it needs root.
+//! Mounting a file system needs root.
 
 use std::fs::File;
 use std::io::Write;
@@ -9,18 +9,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use tempfile::TempDir;
 
 use crate::blackbox::host::Helpers;
 use crate::server::{Settings, wait_for};
+use crate::shell::output;
 
 /// The smallest part of the disk that a file can use.
 const PAGE_BYTES: u64 = 4096;
 
-/// A mounted tmpfs. Dropping it unmounts the file system, so drop the processes that use it first.
+/// A mounted file system. Dropping it unmounts the file system, so drop the processes that use it first.
 #[derive(Debug)]
 pub struct SmallDisk {
     at: PathBuf,
@@ -29,20 +30,26 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts a file system of this size.
+    /// Mounts a tmpfs of this size. With 0, it has no limit.
     pub fn mount(mebibytes: u64) -> Result<Self> {
-        let parent = tempfile::Builder::new().prefix("quorate-e2e-disk-").tempdir()?;
+        let options = format!("size={mebibytes}m,mode=700");
+        Self::mount_with(tempfile::tempdir()?, &["-t", "tmpfs", "-o", &options, "quorate-e2e"])
+    }
+
+    /// Creates a file system such as `xfs` in a file, and mounts it.
+    pub fn format(kind: &str, mebibytes: u64) -> Result<Self> {
+        let parent = tempfile::tempdir()?;
+        let image = parent.path().join("image");
+        File::create(&image)?.set_len(mebibytes << 20)?;
+        output(Command::new(format!("mkfs.{kind}")).arg("-q").arg(&image))?;
+        Self::mount_with(parent, &["-o", "loop", &image.display().to_string()])
+    }
+
+    fn mount_with(parent: TempDir, arguments: &[&str]) -> Result<Self> {
         let at = parent.path().join("disk");
         std::fs::create_dir(&at)?;
-        let options = format!("size={mebibytes}m,mode=700");
-        let mut command = Command::new("mount");
-        command.args(["-t", "tmpfs", "-o", &options, "quorate-e2e"]).arg(&at);
-        let output = command.output().context("cannot run mount")?;
-        ensure!(
-            output.status.success(),
-            "this test mounts a tmpfs, which needs root: {}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        );
+        output(Command::new("mount").args(arguments).arg(&at))
+            .context("this test mounts a file system, which needs root")?;
         Ok(Self { at, _parent: parent })
     }
 

@@ -38,12 +38,26 @@ impl Cut {
         Self::new(one, other, " --syn")
     }
 
+    /// Drops the packets above 1,400 bytes that peers send to a node, like a tunnel that hides its MTU. The loopback device then has
+    /// an MTU of 1,500 bytes.
+    #[must_use]
+    pub fn large_packets(node: &Settings) -> Self {
+        call("ip", "link set lo mtu 1500");
+        Self::add(vec![format!(
+            "OUTPUT -p tcp --dport {} -m length --length 1401:65535 -j DROP",
+            node.peer_port
+        )])
+    }
+
     fn new(one: &Settings, other: &Settings, filter: &str) -> Self {
         let rule = |(from, to): (&Settings, &Settings)| {
             let (group, port) = (from.peer_port, to.peer_port);
             format!("OUTPUT -p tcp{filter} -m owner --gid-owner {group} --dport {port} -j DROP")
         };
-        let rules = [(one, other), (other, one)].map(rule).to_vec();
+        Self::add([(one, other), (other, one)].map(rule).to_vec())
+    }
+
+    fn add(rules: Vec<String>) -> Self {
         rules.iter().for_each(|rule| call("iptables", &format!("-A {rule}")));
         Self(rules)
     }

@@ -145,12 +145,12 @@ impl Traffic {
                 tokio::spawn(async move {
                     let _requests = requests;
                     let watch = async {
-                        let _ = follow(responses, &own)
+                        let _ignored = follow(responses, &own)
                             .await
                             .map_err(|error| own.note(&own.ended_streams, "watch", &error));
                     };
                     let renew = async {
-                        let _ = renewing
+                        let _ignored = renewing
                             .await
                             .map_err(|error| own.note(&own.failed_calls, "keep-alive", &error));
                     };

@@ -142,6 +142,13 @@ fn with_only_partial_failures(plan: &mut Plan) {
     plan.profile.seconds = 3;
 }
 
+/// A run tries a promise if its seed leaves the remainder two. Three nodes have the least margin.
+fn with_only_a_promise(plan: &mut Plan) {
+    with_only_partial_failures(plan);
+    plan.seed += 2;
+    plan.profile.members = 3;
+}
+
 /// A leader and a follower are no quorum.
 fn with_five_members(plan: &mut Plan) {
     without_leases(plan);
@@ -291,6 +298,8 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "SplitsWhileOnAllMembers", mistake: None, prepare: with_split_default },
     Variant { name: "IgnoresNewMembers", mistake: None, prepare: |_| () },
     Variant { name: "AlarmsForOneDeadNode", mistake: None, prepare: with_heartbeats },
+    Variant { name: "CountsLaggingReplicas", mistake: None, prepare: with_only_a_promise },
+    Variant { name: "MarginIgnoresRelays", mistake: None, prepare: with_only_a_promise },
     Variant { name: "HidesFullDisks", mistake: None, prepare: with_heartbeats },
     Variant { name: "WaitsForDeadLoader", mistake: None, prepare: with_early_death },
     Variant { name: "ReusesLostIds", mistake: None, prepare: with_splits },

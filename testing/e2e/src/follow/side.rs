@@ -67,6 +67,19 @@ impl Side {
         Ok(side)
     }
 
+    /// Starts three empty nodes, with the client URLs of these stopped ones.
+    pub(crate) fn in_place(&self) -> Result<Self> {
+        let mut use_own_host = own_hosts(FIRST_HOST);
+        Self::start(&quorate()?, 3, self.files.as_ref(), |node| {
+            use_own_host(node);
+            if let Some(lost) =
+                self.cluster.servers.iter().find(|lost| lost.settings.name == node.name)
+            {
+                node.client_port = lost.settings.client_port;
+            }
+        })
+    }
+
     fn start(
         program: &Program,
         members: usize,

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use super::site::Site;
 use crate::blackbox::host::Helpers;
@@ -155,6 +155,71 @@ impl Site {
         );
         let printed = eventually("the repair", || self.administer(&repair))?;
         self.start_again().map(|_| printed)
+    }
+
+    /// All nodes return to a snapshot of their disks. Returns the revision of a write that only the backup still has.
+    pub(super) fn roll_back_all(&mut self) -> Result<(i64, String)> {
+        let snapshot = |node: &Server| node.settings.data_dir.with_extension("snapshot");
+        self.side.kill()?;
+        for node in &self.side.cluster.servers {
+            copy_directory(&node.settings.data_dir, &snapshot(node))?;
+        }
+        self.start_again()?;
+        // The snapshot may have planned the next segment.
+        let mut revision = 0;
+        for _ in 0..3 {
+            revision = eventually("a write", || self.connect()?.put("forgotten"))?;
+            self.wait_for_backup()?;
+        }
+        self.side.kill()?;
+        for node in &mut self.side.cluster.servers {
+            node.wipe()?;
+            std::fs::rename(snapshot(node), &node.settings.data_dir)?;
+        }
+        self.side.restart()?;
+        self.wait_for_problem("has a second history")?;
+        let status = self.status();
+        let remedy = status.split('`').find(|part| part.starts_with("quorate job cancel"));
+        let cancel = remedy.context("no remedy")?.trim_start_matches("quorate ");
+        eventually("new timelines", || self.administer(cancel))?;
+        let restore = format!(
+            "backup restore {KEYSPACE} --from={} --archive={} --as=lost{revision}",
+            self.store(),
+            self.archive
+        );
+        let restored = eventually("the lost writes", || self.administer(&restore))?;
+        ensure!(restored.contains(&format!("from revision {revision} ")), "{restored}");
+        self.use_key(self.key)?;
+        self.start_again().map(|_| (revision, status))
+    }
+
+    /// B10: The store keeps the name of the newest segment, but not its bytes. The cluster must repair that by itself.
+    pub(super) fn empty_object(&mut self, number: usize) -> Result<String> {
+        eventually("a write", || self.connect()?.put("emptied"))?;
+        self.wait_for_backup()?;
+        // The first check comes soon after a start.
+        self.side.kill()?;
+        let pattern = format!("*{}*/{KEYSPACE}/*/data/*", self.archive);
+        let mut find = Command::new("find");
+        let names = output(find.arg(self.side.cluster.file("store")).args([
+            "-type",
+            "f",
+            "-path",
+            &pattern,
+            "-printf",
+            "%T@ %p\\n",
+        ]))?;
+        let newest = names
+            .lines()
+            .filter(|line| line.rsplit('/').next().is_some_and(|name| !name.contains('-')))
+            .max()
+            .and_then(|line| line.split_once(' '));
+        std::fs::write(newest.with_context(|| format!("no segment among {names:?}"))?.1, "")?;
+        self.start_again()?;
+        let file = self.side.cluster.file(&format!("export{number}"));
+        eventually("a readable backup", || {
+            self.administer(&format!("backup export {KEYSPACE} {}", file.display()))
+        })
     }
 
     /// L7: The clocks of all nodes are far ahead for a while.

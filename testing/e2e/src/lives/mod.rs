@@ -90,10 +90,8 @@ impl Life {
         let at = step.site();
         if !self.sites.contains_key(&at) {
             let files = self.files.as_ref();
-            self.sites.insert(
-                at,
-                if at == ETCD { Site::etcd(files)? } else { Site::start(files, None)?.0 },
-            );
+            self.sites
+                .insert(at, if at == ETCD { Site::etcd(files)? } else { Site::start(files)? });
         }
         let printed = self.act_with_writers(step)?;
         println!("{step:?}: {printed}");
@@ -122,7 +120,12 @@ impl Life {
     fn act_with_writers(&mut self, step: LifeStep) -> Result<String> {
         let has_ended = Arc::new(AtomicBool::new(false));
         let mut writers = Vec::new();
-        for at in self.with_role(Role::Primary) {
+        // Until a cluster has read its backup, it cannot know that its disks have gone back.
+        for at in self
+            .with_role(Role::Primary)
+            .into_iter()
+            .filter(|&at| step != LifeStep::RollBackAll(at))
+        {
             let connection = eventually("a writer", || self.sites[&at].connect())?;
             let prefix = format!("{}/{at}", self.number);
             let has_ended = Arc::clone(&has_ended);
@@ -182,8 +185,15 @@ impl Life {
                 site.administer(&format!("backup restore {KEYSPACE} --reuse-name"))
             }
             LifeStep::Lose(_) => site.side.kill().map(|()| String::new()),
-            LifeStep::Rebuild(at) => {
-                let (site, printed) = Site::start(self.files.as_ref(), self.sites.remove(&at))?;
+            LifeStep::EmptyObject(_) => site.empty_object(number),
+            LifeStep::RollBackAll(_) => {
+                let (revision, printed) = site.roll_back_all()?;
+                self.acknowledge(revision, "a write that the disks have lost").map(|()| printed)
+            }
+            LifeStep::Rebuild(at) | LifeStep::RebuildInPlace(at) => {
+                let lost = self.sites.remove(&at).context("the site has started")?;
+                let (site, printed) =
+                    lost.rebuild(self.files.as_ref(), step == LifeStep::RebuildInPlace(at))?;
                 self.sites.insert(at, site);
                 Ok(printed)
             }
@@ -228,12 +238,13 @@ impl Life {
                     }
                 }
                 Some(Role::Primary) => {
-                    let former = expected.keyspace.former_source;
+                    let former = expected.keyspace.source;
                     if former.is_some_and(|source| self.with_role(Role::Primary).contains(&source))
                     {
                         eventually("rule 3: a problem for two primaries", || {
                             let status = site.status();
-                            ensure!(status.contains("is not frozen"), "{status}");
+                            let texts = ["is not frozen", "another cluster answers"];
+                            ensure!(texts.iter().any(|text| status.contains(text)), "{status}");
                             Ok(())
                         })?;
                     }

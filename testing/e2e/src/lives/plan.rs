@@ -44,6 +44,8 @@ pub enum LifeStep {
     Lose(usize),
     /// Starts new nodes, and restores all keyspaces.
     Rebuild(usize),
+    /// Like that, at the addresses of the lost nodes. Other sites see the empty cluster for a while.
+    RebuildInPlace(usize),
     /// Lets the first site follow the second one.
     Follow(usize, usize),
     /// Promotes a standby whose source works.
@@ -66,6 +68,10 @@ pub enum LifeStep {
     RollBack(usize),
     /// Sets all clocks far ahead for a while.
     StepClocks(usize),
+    /// Starts all nodes with older disks.
+    RollBackAll(usize),
+    /// Empties the newest object of the keyspace's backup.
+    EmptyObject(usize),
 }
 
 impl LifeStep {
@@ -78,6 +84,7 @@ impl LifeStep {
             Restore(at) | Lose(at) | Rebuild(at) | Follow(at, _) | Promote(at) | Force(at) => at,
             Rewind(at, _) | Undelete(at) | ChangeKey(at) | Return(at) => at,
             Move(at) | CopyDisks(at) | RollBack(at) | StepClocks(at) => at,
+            RebuildInPlace(at) | RollBackAll(at) | EmptyObject(at) => at,
         }
     }
 
@@ -85,6 +92,7 @@ impl LifeStep {
     pub(super) fn goes_back(self) -> bool {
         use LifeStep::*;
         matches!(self, Create(_) | Recover(_) | Restore(_) | Rebuild(_) | Force(_) | Rewind(..))
+            || matches!(self, RebuildInPlace(_) | RollBackAll(_))
     }
 }
 
@@ -103,8 +111,8 @@ pub(super) enum Role {
 pub(super) struct Keyspace {
     pub(super) role: Role,
     timeline: u64,
-    /// The site from which it has taken over, while that has the same nodes and keyspace.
-    pub(super) former_source: Option<usize>,
+    /// The site that it follows or has taken over from, while that has the same addresses.
+    pub(super) source: Option<usize>,
 }
 
 impl Keyspace {
@@ -164,7 +172,9 @@ impl Model {
         if at == ETCD && !matches!(step, LifeStep::Create(_) | LifeStep::Lose(_)) {
             return false;
         }
-        let Some(role) = site.role() else { return step == LifeStep::Rebuild(at) };
+        let Some(role) = site.role() else {
+            return matches!(step, LifeStep::Rebuild(_) | LifeStep::RebuildInPlace(_));
+        };
         // Accidents at a site without data would only take time.
         let is_used = at == 0 || site.backup.is_some();
         match (step, role) {
@@ -173,7 +183,10 @@ impl Model {
             (LifeStep::Create(_), Role::Deleted)
             | (LifeStep::Delete(_), Role::Primary | Role::Frozen) => true,
             // A split waits for all nodes of its range.
-            (LifeStep::Split(_), Role::Primary) => !matches!(site.nodes, Nodes::Lagging(_)),
+            (
+                LifeStep::Split(_) | LifeStep::RollBackAll(_) | LifeStep::EmptyObject(_),
+                Role::Primary,
+            ) => !matches!(site.nodes, Nodes::Lagging(_)),
             (LifeStep::Rewind(_, form), Role::Primary) => {
                 form != Form::Time || !self.had_wrong_clock
             }
@@ -214,16 +227,15 @@ impl Model {
             | LifeStep::Undelete(_)
             | LifeStep::ChangeKey(_) => {}
             LifeStep::Move(_) | LifeStep::CopyDisks(_) | LifeStep::RollBack(_) => {}
+            LifeStep::RollBackAll(_) | LifeStep::EmptyObject(_) => {}
             LifeStep::StepClocks(_) => self.had_wrong_clock = true,
             LifeStep::Return(_) => nodes = Nodes::Three,
-            LifeStep::Rewind(..) => keyspace.former_source = None,
+            LifeStep::Rewind(..) => keyspace.source = None,
             LifeStep::Create(_) => keyspace.role = Role::Primary,
             LifeStep::Delete(_) => {
                 keyspace = Keyspace { role: Role::Deleted, ..Keyspace::default() }
             }
-            LifeStep::Lag(_) => {
-                nodes = Nodes::Lagging(Keyspace { former_source: None, ..keyspace })
-            }
+            LifeStep::Lag(_) => nodes = Nodes::Lagging(Keyspace { source: None, ..keyspace }),
             LifeStep::Recover(_) => {
                 if let Nodes::Lagging(known) = std::mem::replace(&mut nodes, Nodes::One) {
                     keyspace = known;
@@ -231,18 +243,18 @@ impl Model {
             }
             LifeStep::Restore(_) => keyspace = backup.unwrap_or_default(),
             LifeStep::Lose(_) => nodes = Nodes::Lost,
-            LifeStep::Rebuild(_) => {
+            LifeStep::Rebuild(_) | LifeStep::RebuildInPlace(_) => {
                 keyspace = backup.unwrap_or_default();
                 nodes = Nodes::Three;
             }
             LifeStep::Follow(_, source) => {
                 keyspace.role = Role::Following(source);
+                keyspace.source = Some(source);
                 keyspace.timeline = self.sites[source].keyspace.timeline;
             }
             LifeStep::Promote(_) | LifeStep::Force(_) => {
-                keyspace.former_source = self.working_source(at);
                 keyspace.role = Role::Primary;
-                if let Some(source) = keyspace.former_source {
+                if let Some(source) = self.working_source(at) {
                     self.sites[source].keyspace.role = Role::Frozen;
                 }
             }
@@ -252,12 +264,13 @@ impl Model {
             keyspace.timeline = self.timelines;
         }
         self.sites[at] = Site { keyspace, backup, nodes };
-        let is_gone = !keyspace.exists()
-            || matches!(nodes, Nodes::Lost)
-            || matches!(step, LifeStep::Rewind(..));
-        for site in self.sites.iter_mut().filter(|site| site.keyspace.exists()) {
-            site.keyspace.former_source.take_if(|source| is_gone && *source == at);
-            site.backup = Some(Keyspace { former_source: None, ..site.keyspace });
+        for site in &mut self.sites {
+            if site.keyspace.exists() {
+                site.backup = Some(site.keyspace);
+            }
+            for keyspace in site.backup.iter_mut().chain([&mut site.keyspace]) {
+                keyspace.source.take_if(|source| step == LifeStep::Rebuild(*source));
+            }
         }
     }
 }
@@ -295,6 +308,8 @@ pub fn draw(seed: u64) -> Vec<LifeStep> {
                 CopyDisks(at),
                 RollBack(at),
                 StepClocks(at),
+                RollBackAll(at),
+                EmptyObject(at),
             ])
         } else if rng.one_in(4) {
             rng.choose(&[CreateOther(at), Delete(at), Split(at), Lag(at), Lag(at), Lose(at)])
@@ -305,6 +320,7 @@ pub fn draw(seed: u64) -> Vec<LifeStep> {
                 Recover(at),
                 Restore(at),
                 Rebuild(at),
+                RebuildInPlace(at),
                 Promote(at),
                 Force(at),
                 follow,

@@ -1,7 +1,7 @@
 //! One cluster of a life, with its backup, and the commands of its operator.
 
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -13,36 +13,55 @@ use crate::server::Server;
 use crate::shell::{json, output};
 use crate::tools::Version;
 
+/// How long a site that is rebuilt in place has no keyspaces. A site that has taken over from it looks once in that time.
+const EMPTY_FOR: Duration = Duration::from_secs(6);
+
 /// Three nodes at first. With certificates, they also have users.
 pub(super) struct Site {
     pub(super) side: Side,
     user: Option<&'static str>,
     /// The number of the key for its backup.
-    key: usize,
+    pub(super) key: usize,
     /// The id of its newest archive. Each key has another one.
-    archive: String,
+    pub(super) archive: String,
     /// Its directory has the password for a source, which a restored standby still names.
     _predecessor: Option<Box<Site>>,
 }
 
 impl Site {
-    /// Starts an empty cluster, or rebuilds a lost one. Returns what the restore has printed.
-    pub(super) fn start(files: Option<&Arc<Files>>, lost: Option<Site>) -> Result<(Self, String)> {
-        let mut side = Side::quorate(3, files)?;
-        let mut printed = String::new();
-        if let Some(lost) = &lost {
-            side.use_port_of(&lost.side);
-            let choice =
-                if lost.key > 0 { format!(" --archive={}", lost.archive) } else { String::new() };
-            printed =
-                side.administer(&format!("backup restore --all --from={}{choice}", lost.store()))?;
-        } else if files.is_some() {
+    /// Starts an empty cluster.
+    pub(super) fn start(files: Option<&Arc<Files>>) -> Result<Self> {
+        let side = Side::quorate(3, files)?;
+        if files.is_some() {
             for line in
                 ["user add root:root", "role add root", "user grant-role root root", "auth enable"]
             {
                 side.administer(line)?;
             }
         }
+        Self::with_backup(side, files, None)
+    }
+
+    /// Replaces this lost site by new nodes. Returns what the restore has printed.
+    pub(super) fn rebuild(
+        self,
+        files: Option<&Arc<Files>>,
+        is_in_place: bool,
+    ) -> Result<(Self, String)> {
+        let mut side = if is_in_place { self.side.in_place()? } else { Side::quorate(3, files)? };
+        side.use_port_of(&self.side);
+        if is_in_place {
+            std::thread::sleep(EMPTY_FOR);
+        }
+        let printed = side.administer(&format!(
+            "backup restore --all --from={} --archive={}",
+            self.store(),
+            self.archive
+        ))?;
+        Ok((Self::with_backup(side, files, Some(self))?, printed))
+    }
+
+    fn with_backup(side: Side, files: Option<&Arc<Files>>, lost: Option<Site>) -> Result<Self> {
         std::fs::write(side.cluster.file("password"), "root\n")?;
         std::fs::create_dir(side.cluster.file("store"))?;
         let mut site = Self {
@@ -53,7 +72,7 @@ impl Site {
             _predecessor: lost.map(Box::new),
         };
         site.use_key(0)?;
-        Ok((site, printed))
+        Ok(site)
     }
 
     pub(super) fn etcd(files: Option<&Arc<Files>>) -> Result<Self> {
@@ -84,7 +103,7 @@ impl Site {
         Ok(printed)
     }
 
-    fn store(&self) -> String {
+    pub(super) fn store(&self) -> String {
         let directory = self.side.cluster.directory().display();
         format!("file://{directory}/store --encryption-key={directory}/key{}", self.key)
     }

@@ -17,6 +17,7 @@ mod moves;
 mod net;
 mod outage;
 mod partial;
+mod promises;
 mod queries;
 mod ranges;
 mod record;
@@ -294,7 +295,7 @@ impl Cluster {
             self.hours_later();
             self.converge()?;
         }
-        if self.fail_partially()? {
+        if self.fail_partially()? || self.try_promise()? {
             self.heal_all();
             self.converge()?;
         }

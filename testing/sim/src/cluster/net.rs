@@ -11,10 +11,15 @@ use crate::profile::Profile;
 /// The sender and the receiver.
 pub(crate) type Link = (NodeId, NodeId);
 
+/// The largest frame that reaches a node behind a narrow network, as behind a tunnel that hides its MTU.
+pub(crate) const NARROW_BYTES_MAX: usize = 1_400;
+
 /// The links between members, separately for each direction.
 pub(crate) struct Network {
     seed: u64,
     blocked: BTreeSet<Link>,
+    /// The node that gets no large frames, and no snapshots.
+    narrow: Option<NodeId>,
     /// For each link, its random numbers and the arrival time of its last message.
     links: BTreeMap<Link, (SplitMix64, Duration)>,
     rng: SplitMix64,
@@ -34,6 +39,7 @@ impl Network {
         Self {
             seed,
             blocked: BTreeSet::new(),
+            narrow: None,
             links: BTreeMap::new(),
             rng: SplitMix64::new(seed ^ 0x2e7),
         }
@@ -56,6 +62,16 @@ impl Network {
 
     pub(crate) fn heal(&mut self) {
         self.blocked.clear();
+        self.narrow = None;
+    }
+
+    pub(crate) fn narrow(&mut self, id: NodeId) {
+        self.narrow = Some(id);
+    }
+
+    /// Whether a message of this size can reach a node.
+    pub(crate) fn carries(&self, to: NodeId, bytes: usize) -> bool {
+        bytes <= NARROW_BYTES_MAX || self.narrow != Some(to)
     }
 
     /// The links on which all messages are lost.

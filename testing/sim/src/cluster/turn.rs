@@ -510,7 +510,7 @@ impl Cluster {
                 self.tally.count("store promises checked");
                 Rules::sent_liveness(&self.hosts[&from], recipient, message)?;
             }
-            if self.is_deaf(recipient, &content.messages) {
+            if self.is_deaf(recipient, &content.messages) || !self.net.carries(to, frame.len()) {
                 self.record_messages(number, (from, to), &messages, None);
                 continue;
             }
@@ -588,7 +588,7 @@ impl Cluster {
         let ((from, incarnation), to) = (transfer.from, transfer.to);
         let sender = &self.hosts[&from];
         let alive = sender.is_up() && sender.incarnation == incarnation;
-        let connected = alive && self.connects(from, to);
+        let connected = alive && self.connects(from, to) && self.net.carries(to, usize::MAX);
         let old = self.view(to, transfer.out.range).filter(|old| old.applied().index > 0);
         let skips = old.is_some_and(|old| old.span_version() < transfer.view.span_version());
         let outcome = match self.offer_snapshot(&mut transfer, connected)? {

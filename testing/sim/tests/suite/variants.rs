@@ -40,7 +40,8 @@ macro_rules! searches {
 mod every_variant_is_caught {
     use super::*;
 
-    // Each change shows that the main checkers still work: those of promises, of Raft, of histories, of moves, of splits and of upgrades.
+    // Each change shows that the main checkers still work: those of promises, of Raft, of histories, of moves, of splits, of upgrades
+    // and of the margin.
     searches! {
         #[ignore = "ci: searches for seeds"]
         acknowledges_before_sync: "AcknowledgesBeforeSync", 1..=10;
@@ -51,6 +52,8 @@ mod every_variant_is_caught {
         writes_new_field_too_early: "WritesNewFieldTooEarly", 1..=20;
         old_leader_drops_field: "OldLeaderDropsField", 1..=40;
         finalizes_with_old_node: "FinalizesWithOldNode", 1..=40;
+        counts_lagging_replicas: "CountsLaggingReplicas", 1..=100;
+        margin_ignores_relays: "MarginIgnoresRelays", 1..=100;
     }
 
     searches! {
@@ -109,7 +112,7 @@ mod every_variant_is_caught {
 
     /// Each variant must break the rule that is meant for it.
     #[test]
-    #[ignore = "ci: searches for seeds"]
+    #[ignore = "night: searches for seeds"]
     fn each_rule_about_commit_wait_works() {
         let mut search = Search::new("commit-wait");
         for (name, rule) in [
@@ -198,7 +201,7 @@ mod every_variant_is_caught {
 
     /// Another cluster that continues the same data would begin at the same revision.
     #[test]
-    #[ignore = "ci: searches for seeds"]
+    #[ignore = "night: searches for seeds"]
     fn a_recovery_takes_its_revision_from_the_clock() {
         let mut search = Search::new("forks");
         search.variant("BumpsByConstant", None, 1..=100, |seed| {
@@ -210,7 +213,7 @@ mod every_variant_is_caught {
 
     /// A forwarded watch continues at a follower that is cut off.
     #[test]
-    #[ignore = "ci: searches for seeds"]
+    #[ignore = "night: searches for seeds"]
     fn progress_never_goes_back() {
         let mut search = Search::new("bookmarks");
         search.variant("BookmarksFollowLaggingHub", None, 50..=449, |seed| {

@@ -3,8 +3,9 @@
 use anyhow::{Context, Result, ensure};
 use e2e::follow::{Connection, FROZEN, Migration, Side, eventually, fails, variable};
 use e2e::lives::LifeStep::{
-    ChangeKey, CopyDisks, Create, CreateOther, Delete, Follow, Force, Lag, Lose, Move, Promote,
-    Rebuild, Recover, Restore, Rewind, RollBack, Split, StepClocks, Undelete,
+    ChangeKey, CopyDisks, Create, CreateOther, Delete, EmptyObject, Follow, Force, Lag, Lose, Move,
+    Promote, Rebuild, RebuildInPlace, Recover, Restore, Rewind, RollBack, RollBackAll, Split,
+    StepClocks, Undelete,
 };
 use e2e::lives::{ETCD, Form, draw, live};
 use e2e::shell::json;
@@ -106,6 +107,33 @@ fn each_form_of_restore_follows_another() -> Result<()> {
             .concat(),
         true,
     )
+}
+
+#[test]
+#[ignore = "night: starts several clusters"]
+fn a_lost_source_that_is_rebuilt_at_its_addresses_is_a_problem() -> Result<()> {
+    live(&[Create(0), Follow(1, 0), Lose(0), Force(1), RebuildInPlace(0)], false)
+}
+
+#[test]
+#[ignore = "night: starts several clusters"]
+fn a_rebuilt_site_still_watches_its_former_source() -> Result<()> {
+    live(
+        &[Create(0), Follow(1, 0), Lose(0), Force(1), Lose(1), Rebuild(1), RebuildInPlace(0)],
+        true,
+    )
+}
+
+#[test]
+#[ignore = "night: starts several clusters"]
+fn a_cluster_whose_disks_have_all_gone_back_repeats_no_token() -> Result<()> {
+    live(&[Create(0), RollBackAll(0), Split(0), RollBackAll(0), Lose(0), Rebuild(0)], true)
+}
+
+#[test]
+#[ignore = "night: starts several clusters"]
+fn an_emptied_object_is_replaced() -> Result<()> {
+    live(&[Create(0), EmptyObject(0), Lose(0), Rebuild(0)], false)
 }
 
 #[test]

@@ -74,7 +74,7 @@ async fn count(client: &Client, serializable: bool) -> Result<i64> {
 }
 
 /// Checks that the first `total` keys exist with their values, and no other keys.
-async fn check_keys(client: &Client, total: usize) -> Result<()> {
+pub(super) async fn check_keys(client: &Client, total: usize) -> Result<()> {
     let found = count(client, false).await?;
     ensure!(found.unsigned_abs() == total as u64, "there are {found} keys instead of {total}");
     for number in 0..total {
@@ -89,7 +89,7 @@ fn is_no_space(error: &RpcError) -> bool {
 }
 
 /// Puts new keys until the server rejects one because the disk is full. Returns the number of keys.
-async fn fill(client: &Client, from: usize, puts_max: usize) -> Result<usize> {
+pub(super) async fn fill(client: &Client, from: usize, puts_max: usize) -> Result<usize> {
     for number in from..from + puts_max {
         match put(client, number).await {
             Ok(_) => {}
@@ -124,7 +124,7 @@ fn dir_bytes(dir: &std::path::Path) -> Result<u64> {
 }
 
 /// Retries a put until it succeeds. The only error may be that the disk is full.
-async fn put_until_success(client: &Client, number: usize) -> Result<()> {
+pub(super) async fn put_until_success(client: &Client, number: usize) -> Result<()> {
     let end = Instant::now() + TIMEOUT;
     while let Err(error) = put(client, number).await {
         ensure!(is_no_space(&error), "put {number}: {error:?}");
@@ -433,7 +433,7 @@ async fn race_for_space(server: &mut Server, disk: &Arc<SmallDisk>) -> Result<()
         };
         // This begins to write the keys to the disk. It fails if there is no space left.
         let request = pb::DefragmentRequest {};
-        let _: Result<pb::DefragmentResponse, RpcError> =
+        let _or_fails_later: Result<pb::DefragmentResponse, RpcError> =
             client.call(method::maintenance::DEFRAGMENT, &request).await;
         filled.join().expect("no panic")?;
         ensure!(get(&client, 3, true).await? == Some(value(3)), "a read on the full disk");

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::certificates::Files;
 use e2e::cluster::Cluster;
 use e2e::disk::SlowSyncs;
+use e2e::follow::{eventually, fails};
 use e2e::network::{Cut, in_own_network, mark};
 use e2e::rpc::{Client, block_on};
 use e2e::server::{Server, Settings, http_get, wait_for};
@@ -107,6 +108,51 @@ fn each_link_is_cut_in_turn() {
         let events = run(&cluster.endpoints(), "events --last 1000")?;
         ensure!(!events.contains("is down"), "{events}");
         Ok(())
+    });
+}
+
+/// Waits until `status` and `can-stop` both say that the cluster needs this node.
+fn wait_until_needed(endpoint: &str, name: &str) -> Result<()> {
+    eventually("a node that is needed", || {
+        fails(run(endpoint, &format!("node can-stop {name}")), "cannot stop")?;
+        let status = json(run(endpoint, "status -w json"))?;
+        ensure!(status["margin"]["nodes"] == 0, "{status}");
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "night: needs root and iptables"]
+fn a_node_that_gets_no_large_packets_counts_for_no_quorum() {
+    in_own_network(|| {
+        let mut cluster = Cluster::spawn_with(&quorate()?, 3, |node| {
+            node.program.extra.push(format!("--locality=node={}", node.name))
+        })?;
+        cluster.wait_ready()?;
+        let first = cluster.servers[0].settings.endpoint();
+        run(&first, "keyspace create a --prefer-leader node=m1")?;
+        wait_for("the leader", TIMEOUT, || {
+            leaders(&first).ok().filter(|all| all.get("a").is_some_and(|name| name == "m1"))
+        })?;
+        let cut = Cut::large_packets(&cluster.servers[2].settings);
+        run(&first, &format!("--keyspace a put k {}", "v".repeat(4000)))?;
+        wait_until_needed(&first, "m2")?;
+        wait_for_status(&first, "m3")?;
+        drop(cut);
+        wait_for_status(&first, "No problems.")?;
+        eventually("a margin", || run(&first, "node can-stop m2")).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "night: needs root and iptables"]
+fn a_relay_is_needed() {
+    in_own_network(|| {
+        let mut cluster = Cluster::spawn_with(&quorate()?, 3, mark)?;
+        cluster.wait_ready()?;
+        let [one, other, relay] = [0, 1, 2].map(|node| &cluster.servers[node].settings);
+        let _cut = Cut::link(one, other);
+        wait_until_needed(&relay.endpoint(), &relay.name)
     });
 }
 
