@@ -27,6 +27,7 @@ const CATALOG_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(200));
 pub(crate) struct RestoreGate {
     files: SideFiles,
     backups: Option<BackupOptions>,
+    has_mark: bool,
 }
 
 fn state(handle: &Handle) -> Option<RestoreWait> {
@@ -37,23 +38,21 @@ impl RestoreGate {
     /// Notes a first start with `--backup-url`. The data directory must not have got its owner yet.
     pub(crate) fn new(config: &StartConfig) -> Result<Self> {
         let dir = &config.node.data_dir;
-        let gate = Self { files: config.node.side_files(), backups: config.backups.clone() };
-        if gate.backups.is_some() && !config.node.has_data() {
+        let files = config.node.side_files();
+        if config.backups.is_some() && !config.node.has_data() {
             let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
             created.map_err(|error| DaemonError::failed(format!("{}: {error}", dir.display())))?;
-            gate.files.mark(MARK).map_err(DaemonError::failed)?;
+            files.mark(MARK).map_err(DaemonError::failed)?;
         }
-        Ok(gate)
-    }
-
-    fn has_mark(&self) -> bool {
-        self.files.has(MARK).unwrap_or(false)
+        let has_mark = files.has(MARK).map_err(DaemonError::failed)?;
+        Ok(Self { files, backups: config.backups.clone(), has_mark })
     }
 
     /// Takes the note back if the node joins a cluster. The caller has bootstrapped the node, but not started it.
-    pub(crate) fn check_membership(&self, config: &node::Config) -> Result<()> {
-        if self.has_mark() && Node::joins(config) {
+    pub(crate) fn check_membership(&mut self, config: &node::Config) -> Result<()> {
+        if self.has_mark && Node::joins(config) {
             self.files.remove(MARK).map_err(DaemonError::failed)?;
+            self.has_mark = false;
         }
         Ok(())
     }
@@ -61,13 +60,13 @@ impl RestoreGate {
     /// Decides whether the node waits, before it serves any client. This needs no quorum.
     pub(crate) fn prepare(&self, handle: &Handle) {
         let state = state(handle);
-        let begins = self.has_mark() && state != Some(RestoreWait::Ended);
+        let begins = self.has_mark && state != Some(RestoreWait::Ended);
         handle.set_awaits_restore(begins || state == Some(RestoreWait::Running));
     }
 
     /// Returns when the node may serve `default`.
     pub(crate) async fn run(&self, handle: &Handle) {
-        if self.has_mark() {
+        if self.has_mark {
             advance(handle, RestoreWait::Running).await;
             let _or_the_next_start_repeats_this = self.files.remove(MARK);
         }

@@ -101,7 +101,7 @@ impl Process<'_> {
         // Bind before the node starts, so that an address that is in use does not leave a new cluster behind.
         let sockets = Sockets::bind(server_config)?;
         let waiting = Waiting::start(config, &sockets)?;
-        let restore_gate = &RestoreGate::new(config)?;
+        let restore_gate = &mut RestoreGate::new(config)?;
         let before = node_config.has_data().then(|| node_config.clone());
         self.runtime.spawn(self.repeats.clone().report_regularly());
         let bootstrap = Node::bootstrap(node_config, |reason| waiting.because(reason));
@@ -109,6 +109,7 @@ impl Process<'_> {
         result?;
         waiting.because(unattended::STARTING);
         restore_gate.check_membership(node_config)?;
+        let restore_gate = &*restore_gate;
         let node = Node::start(node_config)?;
         let was_member = Cell::new(false);
         let mut server = None;

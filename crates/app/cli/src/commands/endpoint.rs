@@ -128,19 +128,26 @@ fn report_failures(what: &str, failed: &[(String, client::Error)]) -> Result<()>
 /// Sends a linearizable read and then checks for alarms, like etcdctl.
 async fn health(endpoint: String, one: Client) -> Health {
     let started = Instant::now();
-    let error = match one.get(Get::key(HEALTH_KEY)).await {
-        Ok(_) => None,
-        // The member rejected the read, so it is able to serve requests.
-        Err(client::Error::Rejected(status)) if status.code == client::Code::PermissionDenied => {
-            None
-        }
-        Err(error) => Some(error.to_string()),
-    };
+    let read = one.get(Get::key(HEALTH_KEY)).await;
     let took = started.elapsed();
-    let alarms = match (&error, one.alarms().await) {
-        (None, Ok(alarms)) => alarms.alarms,
-        _ => Vec::new(),
+    let error = match read {
+        // A member that denies the read is able to serve requests.
+        Err(error)
+            if error
+                .status()
+                .is_none_or(|status| status.code != client::Code::PermissionDenied) =>
+        {
+            Some(error.to_string())
+        }
+        _ => match one.alarms().await {
+            Ok(list) => active_alarms(&list.alarms),
+            Err(error) => Some(format!("Unable to fetch the alarm list: {error}")),
+        },
     };
+    Health { endpoint, took, error }
+}
+
+fn active_alarms(alarms: &[pb::AlarmMember]) -> Option<String> {
     let raised: Vec<&str> = alarms
         .iter()
         .filter_map(|alarm| match alarm.alarm() {
@@ -149,9 +156,5 @@ async fn health(endpoint: String, one: Client) -> Health {
             pb::AlarmType::Corrupt => Some("CORRUPT"),
         })
         .collect();
-    let error = match raised.as_slice() {
-        [] => error,
-        raised => Some(format!("Active Alarm(s): {}", raised.join(", "))),
-    };
-    Health { endpoint, took, error }
+    (!raised.is_empty()).then(|| format!("Active Alarm(s): {}", raised.join(", ")))
 }

@@ -15,7 +15,15 @@ const LIST_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Warns if a keyspace could not take its new revision from the clock.
 pub(super) async fn warn_of_random_bump(client: &Client, name: &str) {
-    let timelines = client.keyspace(name).await.unwrap_or_default().timelines;
+    let timelines = match client.keyspace(name).await {
+        Ok(keyspace) => keyspace.timelines,
+        Err(error) => {
+            eprintln!(
+                "Warning: the new timeline of {name} is unknown ({error}). `quorate keyspace show {name}` shows it"
+            );
+            return;
+        }
+    };
     if timelines.first().is_some_and(|timeline| timeline.is_bump_random) {
         eprintln!(
             "Warning: the revisions of {name} do not fit the clock, so they were raised by a random number. If another restore, recovery \

@@ -114,6 +114,8 @@ impl<'a> LostRanges<'a> {
 /// Converts a snapshot to a state without a history. Another thread does that, so that the connections stay alive.
 async fn read(path: &Path, name: &str, scratch: &Path) -> Result<mvcc::View> {
     let file = path.to_owned();
+    // With a corrupt manifest, the keyspace of the file would be unknown.
+    backup::guards_of(&file)?;
     if let Some(other) = backup::keyspace_of(&file)
         && other != name
     {

@@ -290,9 +290,15 @@ pub(super) async fn wait_until_removed(client: &Client, id: u64, name: &str) -> 
         .await?;
     let leaves = |cluster: &_| of_node(cluster, id, |node| (node.duty == "leaving").into());
     wait_for(client, "Nodes that are leaving", leaves).await?;
-    // A removed node that was the only endpoint no longer answers.
-    if client.members(true).await.is_ok_and(|list| list.members.iter().any(|one| one.id == id)) {
-        return Err(Exit::failed(format!("the removal of {name} was cancelled")));
+    match client.members(true).await {
+        Ok(list) if list.members.iter().any(|one| one.id == id) => {
+            return Err(Exit::failed(format!("the removal of {name} was cancelled")));
+        }
+        Ok(_) => {}
+        // A removed node that was the only endpoint no longer answers.
+        Err(error) => eprintln!(
+            "Warning: no endpoint confirms the removal ({error}). Run `quorate member list` at another node"
+        ),
     }
     Ok(())
 }

@@ -13,6 +13,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use ::node::{InitialState, Node, Stopped};
 use client::{Client, Endpoint};
@@ -26,6 +27,10 @@ use super::{Cluster, Global, job, node};
 use crate::exit::{Exit, Result};
 use crate::print::json::{self, Object};
 use crate::print::print_outcome;
+
+/// How long a command waits until the other nodes miss a member that was just stopped.
+const NOTICED_WITHIN: Duration = Duration::from_secs(15);
+const POLL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
@@ -199,7 +204,23 @@ async fn check_stopped(client: &Client, members: &[pb::Member], id: u64) -> Resu
             )));
         }
     }
-    Ok(())
+    // Its client URLs may be unreachable from here, so its peers must miss it, too. They need a moment to notice a stop.
+    let began = Instant::now();
+    loop {
+        let nodes = match node::list(client).await {
+            Err(error) if is_unimplemented(&error) => return Ok(()),
+            cluster => cluster?.nodes,
+        };
+        if !nodes.iter().any(|node| node.id == id && node.health == "up") {
+            return Ok(());
+        }
+        if began.elapsed() > NOTICED_WITHIN {
+            return Err(Exit::failed(format!(
+                "the other nodes still hear member {id:x}: stop it first"
+            )));
+        }
+        tokio::time::sleep(POLL).await;
+    }
 }
 
 /// Removes a member. Moving its replicas away can take longer than a request may. Then the cluster completes the removal

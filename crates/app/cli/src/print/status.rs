@@ -1,6 +1,5 @@
 //! Formats problems, events and the settings of placement.
 
-use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
 use proto::quorate::v1::{Event, Keyspace, Margin, NodeListResponse, Observer, Outdated, Problem};
@@ -77,23 +76,20 @@ pub(super) fn write_problems(cluster: &NodeListResponse, out: &mut String) {
     for Problem { text, remedy, since_s, is_critical, .. } in &cluster.problems {
         let (level, since) = (if *is_critical { "CRITICAL" } else { "warning " }, date(*since_s));
         let lasts = seconds(observer.time_s.saturating_sub(*since_s));
-        // Writing to a string cannot fail.
-        let _ = writeln!(
-            out,
-            "{level}  {text}\n          since {since} ({lasts})\n          to do: {remedy}\n"
-        );
+        out.push_str(&format!(
+            "{level}  {text}\n          since {since} ({lasts})\n          to do: {remedy}\n\n"
+        ));
     }
     let silent = cluster.nodes.iter().filter(|node| node.version.is_empty());
     let silent: Vec<_> = silent.map(|node| name_of(&cluster.nodes, node.id)).collect();
     if !silent.is_empty() {
-        let _ = writeln!(
-            out,
-            "No report from {}: the disks, links and quotas there are unknown.",
+        out.push_str(&format!(
+            "No report from {}: the disks, links and quotas there are unknown.\n",
             silent.join(", ")
-        );
+        ));
     }
     if let Some(sentence) = outdated(&observer) {
-        let _ = writeln!(out, "{sentence}");
+        out.push_str(&format!("{sentence}\n"));
     }
 }
 
@@ -170,20 +166,23 @@ impl Status {
     fn write_text(&self, shows_all: bool, out: &mut String) {
         let NodeListResponse { nodes, keyspaces, moving, problems, observer, margin, .. } = &self.0;
         let up = nodes.iter().filter(|node| node.health == "up").count();
-        let _ = write!(out, "nodes up: {up} of {}  keyspaces: {keyspaces}", nodes.len());
+        out.push_str(&format!("nodes up: {up} of {}  keyspaces: {keyspaces}", nodes.len()));
         if nodes.len() > 1 {
             let Observer { name, time_s, .. } = observer.clone().unwrap_or_default();
-            let _ = write!(out, "  moving: {moving}  (seen by {name} at {})", date(time_s));
+            out.push_str(&format!("  moving: {moving}  (seen by {name} at {})", date(time_s)));
         }
         *out += "\n\n";
         if self.precedes_outage() {
             *out += "Most nodes do not answer. In a few seconds, this command will say what that stops.\n";
         } else if problems.is_empty() {
-            *out += "No problems.\n";
+            let is_outdated = observer.as_ref().is_some_and(|one| one.catalog_age_s.is_some());
+            let lacks_report = nodes.iter().any(|node| node.version.is_empty());
+            *out +=
+                if is_outdated || lacks_report { "No known problems.\n" } else { "No problems.\n" };
         }
         write_problems(&self.0, out);
         if let Some(margin) = margin {
-            let _ = writeln!(out, "{}", margin.text);
+            out.push_str(&format!("{}\n", margin.text));
         }
         *out += &backups(&self.0);
         let has_wrong_clock = problems.iter().any(|one| one.kind == "wrong_clock")
@@ -242,7 +241,7 @@ impl Show for EventList {
         for Event { time_s, kind, text, observer, .. } in &self.0 {
             let seen =
                 if observer.is_empty() { String::new() } else { format!(" (seen by {observer})") };
-            let _ = writeln!(out, "{}  {kind:8}  {text}{seen}", date(*time_s));
+            out.push_str(&format!("{}  {kind:8}  {text}{seen}\n", date(*time_s)));
         }
     }
 

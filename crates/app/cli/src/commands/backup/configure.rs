@@ -283,7 +283,7 @@ async fn wait_for_bases(
 pub(in crate::commands) async fn wait_for_upload(client: &Client, name: &str) {
     if !catches_up(client, name).await {
         eprintln!(
-            "Warning: the backup of {name} lacks its last writes. `quorate backup list --keyspace {name}` shows what remains"
+            "Warning: the backup of {name} may lack its last writes. `quorate backup list --keyspace {name}` shows what remains"
         );
     }
 }
@@ -297,22 +297,24 @@ pub(super) async fn wait_for_moment(client: &Client, name: &str, time_ms: u64) {
     }
 }
 
-/// Returns `false` if the keyspace has a backup, and that does not get its present revision in time.
+/// Returns `false` if the keyspace has a backup, and that is not known to get its present revision in time.
 async fn catches_up(client: &Client, name: &str) -> bool {
     let began = Instant::now();
     let mut wanted = None;
-    // The command's next call reports errors.
-    while let Ok(pb::Keyspace { revision, backup: Some(backup), .. }) = client.keyspace(name).await
-    {
+    loop {
+        let (revision, backup) = match client.keyspace(name).await {
+            Ok(pb::Keyspace { revision, backup: Some(backup), .. }) => (revision, backup),
+            Ok(_) => return true,
+            Err(error) => return super::directory::is_not_found(&error),
+        };
         if backup.coverage() != BackupCoverage::BackupOn
             || backup.revision >= *wanted.get_or_insert(revision)
         {
-            break;
+            return true;
         }
         if began.elapsed() >= LAST_UPLOAD_MAX {
             return false;
         }
         tokio::time::sleep(POLL).await;
     }
-    true
 }

@@ -273,6 +273,6 @@ async fn write_from_pages(
     tokio::task::spawn_blocking(convert).await.map_err(Exit::failed)?.map_err(failed)
 }
 
-fn is_not_found(error: &client::Error) -> bool {
+pub(super) fn is_not_found(error: &client::Error) -> bool {
     error.status().is_some_and(|status| status.code == Code::NotFound)
 }

@@ -42,7 +42,10 @@ impl InspectArgs {
             Source::Targets if verifies => {
                 // The store must have all that the cluster has reported before the verification.
                 let running = match name {
-                    Some(name) => Vec::from_iter(client.keyspace(name).await.ok()),
+                    Some(name) => match client.keyspace(name).await {
+                        Err(error) if directory::is_not_found(&error) => Vec::new(),
+                        keyspace => vec![keyspace?],
+                    },
                     None => client.keyspaces().await?,
                 };
                 let mut report = receive(client.backup_verify(name).await?).await?;

@@ -79,8 +79,8 @@ pub(crate) struct RestoreArgs {
     moment: MomentArgs,
     #[command(flatten)]
     source: SourceArgs,
-    /// Only write the old keys with this prefix into the running keyspace, as new revisions and not atomically. Keys whose lease has ended
-    /// are skipped. Write any byte as \xNN
+    /// Only write the old keys with this prefix into the running keyspace, as new revisions and not atomically. Locks, sessions and keys
+    /// with an ended or another lease are skipped. Write any byte as \xNN
     #[arg(
         long, value_parser = parse_boundary,
         conflicts_with_all = ["all", "new_name", "bump_revision", "drop_constraints", "reuse_name", "anonymous", "replace"]
@@ -174,10 +174,14 @@ impl RestoreArgs {
         for one in &commands {
             one.run_one(cluster).await?;
             let name = one.target();
-            if let Ok(restored) = cluster.client.keyspace(name).await
-                && !restored.settings().commit_wait()
-            {
-                eprintln!("Warning: {name} has no commit-wait, so it may not fit the others");
+            match cluster.client.keyspace(name).await {
+                Ok(restored) if restored.settings().commit_wait() => {}
+                Ok(_) => {
+                    eprintln!("Warning: {name} has no commit-wait, so it may not fit the others")
+                }
+                Err(error) => eprintln!(
+                    "Warning: {name} fits the others only with commit-wait, which is unknown: {error}"
+                ),
             }
         }
         Ok(())
