@@ -86,7 +86,7 @@ pub async fn serve(
 }
 
 async fn connection(stream: TcpStream, shared: Arc<PageState>) -> Result<(), hyper::Error> {
-    let _ = stream.set_nodelay(true);
+    let _reported_by_first_read = stream.set_nodelay(true);
     let service = service_fn(move |request| {
         let shared = Arc::clone(&shared);
         async move { Ok::<_, Infallible>(handle(request, &shared).await) }

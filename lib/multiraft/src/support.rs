@@ -101,9 +101,7 @@ impl Surroundings<'_> {
 
 /// Ignores an error of an input that cannot prove that safety is broken. If the replica had stopped before, it
 /// returns the error again for the next message.
-fn quietly(result: Result<(), Stopped>) {
-    let _ = result;
-}
+fn quietly(_: Result<(), Stopped>) {}
 
 impl Store {
     /// Sets the other stores to exchange support with.

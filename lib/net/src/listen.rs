@@ -179,8 +179,8 @@ impl Listener {
             Either::Left(listener) => {
                 let (stream, address) = listener.accept().await?;
                 // These fail only if the connection has ended already, which its first read reports.
-                let _ = stream.set_nodelay(true);
-                let _ = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
+                let _reported_by_first_read = stream.set_nodelay(true);
+                let _reported_by_first_read = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 Ok((Accepted(stream.into_std()?.into()), Remote::Tcp(address)))
             }
@@ -195,7 +195,7 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         if let Some(path) = &self.path {
-            let _ = std::fs::remove_file(path);
+            let _or_removed_at_next_start = std::fs::remove_file(path);
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The page `/metrics/keyspaces`. It is separate, because it has several series for each of thousands of keyspaces.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use api::budget::{Budget, TenantUsage};
@@ -119,8 +118,7 @@ fn format(rows: &[Row]) -> String {
     }
     registry.register("calls", "The calls that this replica has served", calls);
     let mut text = String::new();
-    // Writing to a string cannot fail.
-    let _ = encode(&mut text, &registry);
+    let _strings_never_fail = encode(&mut text, &registry);
     text
 }
 
@@ -139,8 +137,7 @@ pub fn problems(node: &Handle) -> String {
             .to_owned();
     for (kind, name) in series {
         let labels = format!("keyspace=\"{name}\",kind=\"{}\"", kind.name());
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "quorate_keyspace_problem{{{labels}}} 1");
+        text.push_str(&format!("quorate_keyspace_problem{{{labels}}} 1\n"));
     }
     text
 }
@@ -154,9 +151,11 @@ pub fn source_lags(node: &Handle) -> String {
     );
     for job in node.catalog().view().running_jobs().unwrap_or_default() {
         if let Some(follow) = job.follow() {
-            // Writing to a string cannot fail.
-            let _ =
-                writeln!(text, "{NAME}{{keyspace=\"{}\"}} {}", job.keyspace, follow.record.lag());
+            text.push_str(&format!(
+                "{NAME}{{keyspace=\"{}\"}} {}\n",
+                job.keyspace,
+                follow.record.lag()
+            ));
         }
     }
     text

@@ -401,7 +401,7 @@ impl Keyspace {
     pub(crate) fn follow(&self) {
         if let Some(task) = self.first_feed.take() {
             // The task has ended if the keyspace was closed.
-            let _ = task.send(self.subscribe());
+            let _if_still_wanted = task.send(self.subscribe());
         }
     }
 

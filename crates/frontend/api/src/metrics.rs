@@ -435,7 +435,8 @@ impl Metrics {
         self.process.set();
         let mut text = String::new();
         // Writing to a string cannot fail.
-        let _ = prometheus_client::encoding::text::encode(&mut text, &self.registry);
+        let _strings_never_fail =
+            prometheus_client::encoding::text::encode(&mut text, &self.registry);
         plain_text(&text)
     }
 }

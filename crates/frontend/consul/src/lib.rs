@@ -133,6 +133,6 @@ impl Consul {
     /// Waits until the node stops serving clients.
     async fn draining(&self) {
         // An error means that the server was dropped.
-        let _ = self.drain.clone().wait_for(|drain| *drain).await;
+        drop(self.drain.clone().wait_for(|drain| *drain).await);
     }
 }

@@ -4,7 +4,6 @@
 //! All requests for pages are GET requests.
 
 use std::convert::Infallible;
-use std::fmt::Write as _;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -618,14 +617,11 @@ async fn probe_page(
     for check in selected {
         let result = check.run(keyspace).await;
         keyspace.metrics.count_check(kind, check.name(), result.is_ok());
-        // Writing to a string cannot fail.
-        let _ = match &result {
-            Ok(()) if !check.is_of_etcd() && checks != Check::NODE_READYZ && name.is_none() => {
-                Ok(())
-            }
-            Ok(()) => writeln!(report, "[+]{} ok", check.name()),
-            Err(error) => writeln!(report, "[-]{} failed: {error}", check.name()),
-        };
+        match &result {
+            Ok(()) if !check.is_of_etcd() && checks != Check::NODE_READYZ && name.is_none() => {}
+            Ok(()) => report.push_str(&format!("[+]{} ok\n", check.name())),
+            Err(error) => report.push_str(&format!("[-]{} failed: {error}\n", check.name())),
+        }
         good &= result.is_ok();
     }
     if !good {

@@ -276,7 +276,7 @@ impl Acceptor {
             let tasks: Vec<_> =
                 ports.into_iter().map(accept).map(tokio::task::spawn_local).collect();
             for task in tasks {
-                let _ = task.await;
+                let _ended_in_any_way = task.await;
             }
         })
     }

@@ -54,9 +54,9 @@ impl Ranges {
             while !matches!(tokio::time::timeout(HOLD_TIME / 4, wanted.changed()).await, Ok(Err(_)))
             {
                 all.clone_from(&wanted.borrow());
-                let _ = ask_all(&node, &all, query).await;
+                let _or_hold_expires = ask_all(&node, &all, query).await;
             }
-            let _ = ask_all(&node, &all, HoldQuery { cut: None, ..query }).await;
+            let _or_hold_expires = ask_all(&node, &all, HoldQuery { cut: None, ..query }).await;
         });
         ask_all(handle, &sources, query).await?;
         let runtime = tokio::runtime::Handle::current();

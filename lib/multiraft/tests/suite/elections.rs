@@ -297,7 +297,7 @@ fn a_follower_whose_support_is_always_late_gets_a_lost_append() {
     cluster.run(ms(5_000));
     cluster.blocked.insert((leader, slow));
     let raft = cluster.stores.get_mut(&leader).unwrap().raft_mut(RANGE).unwrap();
-    let _ = raft.propose(cluster.now, vec![raft::Payload::Data("lost".into())]).unwrap();
+    let _ignored = raft.propose(cluster.now, vec![raft::Payload::Data("lost".into())]).unwrap();
     cluster.flush(leader);
     cluster.blocked.clear();
     cluster.run(ms(1_000));

@@ -67,7 +67,7 @@ impl Rejection {
 
 fn refused(refusal: Refusal) -> Error {
     let alert = refusal.alert();
-    let _ = REFUSAL.try_with(|current| current.set(Some(refusal)));
+    let _only_in_handshakes = REFUSAL.try_with(|current| current.set(Some(refusal)));
     alert.into()
 }
 

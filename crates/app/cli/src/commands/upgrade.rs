@@ -1,7 +1,6 @@
 //! `quorate upgrade`: shows and finalizes an upgrade.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use proto::quorate::v1 as pb;
@@ -129,10 +128,8 @@ fn unscoped_text(found: &pb::UnscopedClients) -> String {
     let observed = time(found.observed_s);
     let mut out = String::new();
     if found.clients.is_empty() {
-        let _ = writeln!(
-            out,
-            "In the last {observed}, no client has used another keyspace than default with a certificate that names no keyspace."
-        );
+        out.push_str(&format!("In the last {observed}, no client has used another keyspace than default with a certificate that names no keyspace.\n"
+        ));
     } else {
         out += "The certificates of these clients name no keyspace, so cluster version 2 would refuse them:\n\n";
         let row = |client: &pb::UnscopedClient| {
@@ -144,12 +141,10 @@ fn unscoped_text(found: &pb::UnscopedClients) -> String {
         out += &text::columns(&headings, found.clients.iter().map(row).collect());
         let names =
             BTreeSet::from_iter(found.clients.iter().map(|one| ::text::shell::word(&one.keyspace)));
-        let _ = writeln!(
-            out,
-            "\nThey keep their access with `quorate upgrade finalize --accept-unscoped-certificates-in={}`.\nThe nodes have watched \
-             for {observed}.",
+        out.push_str(&format!("\nThey keep their access with `quorate upgrade finalize --accept-unscoped-certificates-in={}`.\nThe nodes have watched \
+             for {observed}.\n",
             Vec::from_iter(names).join(",")
-        );
+        ));
     }
     out += "A node forgets such clients when it restarts, so think of those that connect rarely.\n";
     if found.has_more_keyspaces {
@@ -157,10 +152,8 @@ fn unscoped_text(found: &pb::UnscopedClients) -> String {
     }
     if !found.unknown_nodes.is_empty() {
         let nodes = found.unknown_nodes.join(", ");
-        let _ = writeln!(
-            out,
-            "The clients of these nodes are unknown, because they are down or not upgraded: {nodes}"
-        );
+        out.push_str(&format!("The clients of these nodes are unknown, because they are down or not upgraded: {nodes}\n"
+        ));
     }
     out + "\n"
 }
@@ -187,24 +180,29 @@ fn status(status: &pb::UpgradeStatusResponse) -> (String, Object) {
     if status.remedy.is_empty() {
         text += "\nNo upgrade is in progress.\n";
     } else {
-        let _ = writeln!(text, "\nUpgrade: {}.\nNext: {}.", status.text, status.remedy);
+        text.push_str(&format!("\nUpgrade: {}.\nNext: {}.\n", status.text, status.remedy));
     }
     if status.finalized_ms > 0 {
-        let _ = writeln!(
-            text,
-            "A release without cluster version {} can restore backups with --at {} or earlier.",
+        text.push_str(&format!(
+            "A release without cluster version {} can restore backups with --at {} or earlier.\n",
             status.active_version,
             format_time(previous_until_ms(status.finalized_ms))
-        );
+        ));
     }
     if !status.changes.is_empty() {
-        let _ = write!(text, "\nVersion {} adds:\n{}", status.next_version, list(&status.changes));
+        text.push_str(&format!(
+            "\nVersion {} adds:\n{}",
+            status.next_version,
+            list(&status.changes)
+        ));
     }
     if let Some(found) = &status.unscoped {
-        let _ = writeln!(text, "\n{}", unscoped_text(found).trim_end());
+        text.push_str(&format!("\n{}\n", unscoped_text(found).trim_end()));
     }
     if let Some(pb::Outdated { node, age_s }) = &status.outdated {
-        let _ = writeln!(text, "\nThe catalog has no quorum. {node} has known this {age_s} s ago.");
+        text.push_str(&format!(
+            "\nThe catalog has no quorum. {node} has known this {age_s} s ago.\n"
+        ));
     }
     let node = |node: &pb::NodeVersions| {
         Object::default()
@@ -250,8 +248,9 @@ fn finalized(response: pb::UpgradeFinalizeResponse, accepting: &[String]) -> (St
     };
     if !accepting.is_empty() {
         let names = accepting.join(", ");
-        let _ =
-            writeln!(text, "These keyspaces accept certificates that name no keyspace: {names}");
+        text.push_str(&format!(
+            "These keyspaces accept certificates that name no keyspace: {names}\n"
+        ));
     }
     let object = Object::default()
         .with("previous_version", u64::from(previous_version))
@@ -269,11 +268,9 @@ fn cancelled(response: pb::UpgradeCancelResponse) -> (String, Object) {
         version => format!("The finalization of cluster version {version} is cancelled.\n"),
     };
     if !down_nodes.is_empty() {
-        let _ = writeln!(
-            text,
-            "These nodes are down, and may have to run the later release once before they can return: {}",
+        text.push_str(&format!("These nodes are down, and may have to run the later release once before they can return: {}\n",
             down_nodes.join(", ")
-        );
+        ));
     }
     let object = Object::default()
         .with("cancelled_version", u64::from(cancelled_version))

@@ -1,7 +1,5 @@
 //! Formats keyspaces.
 
-use std::fmt::Write as _;
-
 use proto::quorate::v1::{
     BackupCoverage, BackupStatus, Keyspace, Node, PrefixRules, Rules, Span, Timeline,
 };
@@ -258,8 +256,7 @@ impl Show for KeyspaceDetails {
         let general =
             HEADINGS.iter().zip(row(keyspace, nodes)).take_while(|(name, _)| **name != "LEADER");
         for (heading, cell) in general {
-            // Writing to a string cannot fail.
-            let _ = writeln!(out, "{:10}{cell}", heading.to_lowercase());
+            out.push_str(&format!("{:10}{cell}\n", heading.to_lowercase()));
         }
         let rules = keyspace.rules.clone().unwrap_or_default();
         let unless_zero =
@@ -313,7 +310,7 @@ impl Show for KeyspaceDetails {
             .chain(problems)
             .filter(|(_, text)| !text.is_empty())
         {
-            let _ = writeln!(out, "{heading:9} {text}");
+            out.push_str(&format!("{heading:9} {text}\n"));
         }
         let voter = |&id| (id, if id == keyspace.leader { "leader" } else { "voter" });
         let learners = keyspace.learners.iter().map(|&id| (id, "learner"));
@@ -322,7 +319,7 @@ impl Show for KeyspaceDetails {
                 nodes.iter().find(|node| node.id == id).map(|node| node.locality.join(","));
             let line =
                 format!("{role:10}{id:x} {} {}", name_of(nodes, id), locality.unwrap_or_default());
-            let _ = writeln!(out, "{}", line.trim_end());
+            out.push_str(&format!("{}\n", line.trim_end()));
         }
     }
 

@@ -1,7 +1,5 @@
 //! Formats nodes, ranges, and the overview of a cluster.
 
-use std::fmt::Write as _;
-
 use proto::quorate::v1::{Keyspace, Node, NodeListResponse, RankedKey, Recovery};
 
 use super::json::{self, Json, Object, list};
@@ -269,13 +267,11 @@ impl Overview {
 impl Show for Overview {
     fn simple(&self, _: Style, out: &mut String) {
         let NodeListResponse { nodes, keyspaces, moving, problems, .. } = &self.0;
-        // Writing to a string cannot fail.
-        let _ = writeln!(
-            out,
-            "nodes: {}  keyspaces: {keyspaces}  moving: {moving}  problems: {}\n",
+        out.push_str(&format!(
+            "nodes: {}  keyspaces: {keyspaces}  moving: {moving}  problems: {}\n\n",
             nodes.len(),
             problems.len()
-        );
+        ));
         status::write_problems(&self.0, out);
         *out += &text::columns(NODE_HEADINGS, node_rows(nodes));
         let keys = |keys: &[RankedKey], amount: fn(u64) -> String| -> Rows {
@@ -301,7 +297,7 @@ impl Show for Overview {
             ("Largest keys", &["KEYSPACE", "SIZE", "KEY"], keys(&self.0.largest_keys, text::size)),
         ];
         for (title, headings, rows) in sections.into_iter().filter(|(.., rows)| !rows.is_empty()) {
-            let _ = write!(out, "\n{title}\n{}", text::columns(headings, rows));
+            out.push_str(&format!("\n{title}\n{}", text::columns(headings, rows)));
         }
     }
 

@@ -61,7 +61,7 @@ impl AuditFile {
     pub(crate) fn finish(&self) {
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let (Ok(()), Some(thread)) = (self.queue.send(None), thread) {
-            let _ = thread.join();
+            let _already_reported_panic = thread.join();
         }
     }
 

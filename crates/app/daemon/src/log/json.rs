@@ -57,7 +57,7 @@ fn level(level: Level) -> &'static str {
 pub(super) fn now() -> String {
     let mut text = String::new();
     // Writing to a string cannot fail.
-    let _ = SystemTime.format_time(&mut Writer::new(&mut text));
+    let _strings_never_fail = SystemTime.format_time(&mut Writer::new(&mut text));
     text
 }
 

@@ -149,7 +149,7 @@ fn copy(
     match target {
         Target::One(key) => {
             if let Some(record) = draft.get(key, at, values(request))? {
-                let _ = add(as_requested(request, record).encoded);
+                let _nothing_follows = add(as_requested(request, record).encoded);
             }
         }
         Target::Span(span) => view.scan_encoded(span, at, values(request), add)?,

@@ -31,7 +31,7 @@ fn the_parts_are_equal_to_a_single_range() {
         let mut random = Random::new(seed);
         let mut leader = Leader::new();
         for _ in 0..40 {
-            let _ = leader.put(random::put(&mut random));
+            let _ignored = leader.put(random::put(&mut random));
         }
         for _ in 0..60 {
             let mut request = random::range(&mut random, leader.revision());

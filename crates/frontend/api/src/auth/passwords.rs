@@ -96,7 +96,7 @@ impl Passwords {
         let (sender, result) = oneshot::channel();
         let thread = std::thread::Builder::new().name("bcrypt".to_owned()).spawn(move || {
             // Sending fails if the client has disconnected.
-            let _ = sender.send(work());
+            let _if_still_wanted = sender.send(work());
             drop(slot);
         });
         thread.map_err(|error| Failure::internal(format!("cannot start a thread: {error}")))?;

@@ -25,7 +25,7 @@ static RING: CryptoProvider = CryptoProvider {
 /// Must be called before `jsonwebtoken` signs or verifies.
 pub(super) fn install() {
     // Each call but the first fails, and has no effect.
-    let _ = RING.install_default();
+    let _or_installed_before = RING.install_default();
 }
 
 /// A private key, a public key or a secret, in the format into which `keys` has converted it.

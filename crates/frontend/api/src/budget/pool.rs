@@ -129,7 +129,7 @@ impl Budget {
         for (owner, Waiting { bytes, value: (account, sender), .. }) in granted {
             let mut reservation = Reservation::of(&account, purpose, owner);
             reservation.count(bytes);
-            let _ = sender.send(reservation);
+            let _if_still_wanted = sender.send(reservation);
         }
     }
 

@@ -160,7 +160,7 @@ impl Responder for Rc<Outbox> {
 
     async fn interrupted(&self) {
         // An error means that the server was dropped, which ends the call, too.
-        let _ = self.drain.clone().wait_for(|drain| *drain).await;
+        drop(self.drain.clone().wait_for(|drain| *drain).await);
     }
 }
 

@@ -56,7 +56,7 @@ impl ApiServer {
             silent_checks < SILENT_TIMEOUTS_MAX * CHECKS_PER_TIMEOUT
         };
         let stop = async {
-            let _ = served.server.api.drain.clone().wait_for(|drain| *drain).await;
+            drop(served.server.api.drain.clone().wait_for(|drain| *drain).await);
             served.streams.signal(Kind::Closing);
             served.interruption.notify_waiters();
             std::future::pending().await

@@ -98,7 +98,7 @@ impl Slots {
             let (_, sender) = share.waiting.pop_first().expect("the tenant waits");
             self.waiting.dec();
             // Sending fails if the waiting future is being dropped. Its `Slot` then releases the slot.
-            let _ = sender.send(());
+            let _if_still_wanted = sender.send(());
         }
     }
 }

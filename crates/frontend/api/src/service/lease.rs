@@ -74,7 +74,8 @@ async fn renew_all(
             let renewal =
                 Renewal(tokio::task::spawn_local(renew_anywhere(Rc::clone(&context), request)));
             // The receiver exists as long as this future.
-            let _ = sender.send((renewal, context.client().account.charge(RENEWAL_BYTES))).await;
+            let _if_still_wanted =
+                sender.send((renewal, context.client().account.charge(RENEWAL_BYTES))).await;
         }
         Ok(())
     };

@@ -235,7 +235,7 @@ pub(crate) async fn run_or_undo<T: 'static, U: Future<Output = Result<(), Failur
             Some(Ok(done)) => sender.send(Ok(done)).is_ok(),
             Some(Err(failure)) => {
                 retry_undo(&keyspace, undo, &sender).await;
-                let _ = sender.send(Err(failure));
+                let _if_still_wanted = sender.send(Err(failure));
                 return;
             }
             None => false,

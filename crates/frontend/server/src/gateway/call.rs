@@ -94,7 +94,7 @@ impl ResponseStream for Outbox {
     fn put(&self, first: Bytes, second: Option<Bytes>) {
         self.unconverted.set(self.unconverted.get() + 1);
         // The receiver exists as long as the call.
-        let _ = self.queue.send(Some(copy_out(&self.account, first, second)));
+        let _if_still_wanted = self.queue.send(Some(copy_out(&self.account, first, second)));
     }
 }
 
@@ -139,7 +139,7 @@ impl JsonResponder {
         let Self { frontend, client, outbox } = self;
         let running = async {
             let outcome = call.run(requests, self).await;
-            let _ = outbox.queue.send(None);
+            let _if_still_wanted = outbox.queue.send(None);
             Ok(outcome)
         };
         let converting = async {
@@ -148,7 +148,7 @@ impl JsonResponder {
                     let around = [r#"{"result":"#, "}\n"];
                     let line = to_json(frontend, client, types, some.split_to(len), around).await?;
                     // If the client has disconnected, the caller drops this future.
-                    let _ = lines.send(Ok(client.account.hold(line))).await;
+                    let _if_still_wanted = lines.send(Ok(client.account.hold(line))).await;
                 }
                 outbox.unconverted.set(outbox.unconverted.get() - 1);
                 outbox.writer.take().into_iter().for_each(Waker::wake);

@@ -298,7 +298,7 @@ async fn answer(
             () = lines.closed() => return,
         };
         if let Err(failure) = outcome {
-            let _ = lines.send(Err(failure)).await;
+            let _if_still_wanted = lines.send(Err(failure)).await;
         }
     });
     match later.recv().await {

@@ -1,7 +1,5 @@
 //! The code and the message of a failed call, as values of headers.
 
-use std::fmt::Write as _;
-
 use api::Failure;
 use bytes::Bytes;
 
@@ -12,8 +10,7 @@ pub(crate) fn fields(failure: &Failure) -> [(&'static str, Bytes); 2] {
         if (b' '..=b'~').contains(&byte) && byte != b'%' {
             escaped.push(char::from(byte));
         } else {
-            // Writing to a string cannot fail.
-            let _ = write!(escaped, "%{byte:02X}");
+            escaped.push_str(&format!("%{byte:02X}"));
         }
     }
     [("grpc-status", (failure.code as u16).to_string().into()), ("grpc-message", escaped.into())]

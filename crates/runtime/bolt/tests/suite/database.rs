@@ -295,7 +295,7 @@ fn random_corruption_causes_no_panic() {
         }
         let reader = open(corrupted).expect("the meta pages are valid");
         refused += u32::from(reader.check().is_err() | read_tree(&reader.root()).is_err());
-        let _ = reader.bucket(b"a").map(|bucket| bucket.map(|bucket| bucket.last().is_ok()));
+        let _ignored = reader.bucket(b"a").map(|bucket| bucket.map(|bucket| bucket.last().is_ok()));
     }
     assert!(refused > 1000, "{refused}");
 }

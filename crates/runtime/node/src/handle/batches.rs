@@ -59,7 +59,7 @@ impl<T> Recipient<T> {
 
     /// Fails a request that was not sent to a shard.
     fn refuse(self, error: Error) {
-        let _ = self.caller.send(Err(error));
+        let _if_still_wanted = self.caller.send(Err(error));
     }
 }
 
@@ -91,7 +91,7 @@ impl Results {
     /// Wakes the threads that still wait.
     pub(crate) fn send(self) {
         for (thread, group) in self.0 {
-            let _ = thread.send(group);
+            let _unless_stopping = thread.send(group);
         }
     }
 }

@@ -134,7 +134,7 @@ pub(super) fn spawn_all(
         let have_ended =
             all_ended.recv_timeout(SIBLINGS_END_MAX).is_err_and(|error| error.is_disconnected());
         services.transport.close();
-        let _ = services.log.commands.send(LogCommand::Stop);
+        let _unless_stopping = services.log.commands.send(LogCommand::Stop);
         ended(end);
         have_ended
     })
@@ -278,12 +278,12 @@ impl CoreThread {
                 Input::Frame(from, bytes)
             }
             Event::Describe(ranges, reply, _permits) => {
-                let _ =
+                let _if_still_wanted =
                     reply.send(ranges.into_iter().map(|range| self.describe(now, range)).collect());
                 return Ok(None);
             }
             Event::RangesLed(reply) => {
-                let _ = reply.send(self.shard.ranges_led());
+                let _if_still_wanted = reply.send(self.shard.ranges_led());
                 return Ok(None);
             }
             Event::Fatal(reason) => return Ok(Some(Ended::Fatal(reason))),
@@ -319,7 +319,7 @@ impl CoreThread {
             self.store_version(version);
         }
         for write in output.writes.drain(..) {
-            let _ = self.services.log.commands.send(LogCommand::Write(write));
+            let _unless_stopping = self.services.log.commands.send(LogCommand::Write(write));
         }
         if let Some(peers) = output.peers.take() {
             self.shared
@@ -357,13 +357,14 @@ impl CoreThread {
             self.shared.stores.begin(&location, request, Box::new(done));
         }
         for (range, fetch) in output.fetch {
-            let _ = self.services.log.fetches.send((self.inbox.shard, range, fetch));
+            let _unless_stopping = self.services.log.fetches.send((self.inbox.shard, range, fetch));
         }
         if !output.truncate.is_empty() {
-            let _ = self.services.log.commands.send(LogCommand::Truncate(output.truncate));
+            let _unless_stopping =
+                self.services.log.commands.send(LogCommand::Truncate(output.truncate));
         }
         if output.shrink_log {
-            let _ = self.services.log.commands.send(LogCommand::FreeSpace);
+            let _unless_stopping = self.services.log.commands.send(LogCommand::FreeSpace);
         }
         if let Some(report) = output.quorum {
             report.log();
@@ -432,7 +433,7 @@ impl CoreThread {
         for (token, answer) in output.imports.drain(..) {
             if let Some(Reply::Import(reply)) = self.waiting.remove(&token).map(|asked| asked.reply)
             {
-                let _ = reply.send(answer);
+                let _if_still_wanted = reply.send(answer);
             }
         }
         for (token, loader) in output.loaders.drain(..) {

@@ -187,7 +187,7 @@ impl Inbox {
 
     /// Sends an input that has no answer to any shard.
     fn input_for(&self, shard: ShardId, input: Input<Engine>) {
-        let _ = self.queues[shard.0].sender.send(Event::Input(input, None));
+        let _unless_stopping = self.queues[shard.0].sender.send(Event::Input(input, None));
     }
 
     /// Sends an input that concerns the whole node, and has no answer.
@@ -207,12 +207,12 @@ impl Inbox {
     /// Sends an event of a thread of this node, or of a client within its limit. The event is dropped if the core has
     /// stopped.
     pub(crate) fn send(&self, event: Event) {
-        let _ = self.queue().sender.send(event);
+        let _unless_stopping = self.queue().sender.send(event);
     }
 
     /// Like [`Inbox::send`], and wakes the core only once.
     pub(crate) fn send_all(&self, events: Vec<Event>) {
-        let _ = self.queue().sender.send_all(events);
+        let _unless_stopping = self.queue().sender.send_all(events);
     }
 
     /// Sends an input that has no answer.
@@ -288,7 +288,7 @@ impl Inbox {
         for shard in recipients.filter(|shard| !skipped.contains(shard)) {
             let queue = &self.queues[shard.0];
             queue.frame_bytes.fetch_add(frame.len(), Ordering::Relaxed);
-            let _ = queue.sender.send(Event::Frame(from, frame.clone(), now));
+            let _unless_stopping = queue.sender.send(Event::Frame(from, frame.clone(), now));
         }
         Ok(())
     }

@@ -87,7 +87,7 @@ impl Workers {
         };
         queue.turns.lock().unwrap_or_else(PoisonError::into_inner).push(task.range, (shard, task));
         // If the channel is full, every thread will look for tasks anyway.
-        let _ = queue.tickets.try_send(());
+        let _unless_all_are_awake = queue.tickets.try_send(());
     }
 
     /// Runs a task that may take hours on a thread of its own. The node can end without waiting for it.

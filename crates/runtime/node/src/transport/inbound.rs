@@ -363,7 +363,7 @@ async fn answer_ping(out: &mut WriteHalf<Stream>) -> io::Result<()> {
     poll_fn(|context| {
         let mut out = Pin::new(&mut *out);
         if out.as_mut().poll_write(context, &[0])?.is_ready() {
-            let _ = out.poll_flush(context)?;
+            let _flushed_later_if_pending = out.poll_flush(context)?;
         }
         Poll::Ready(Ok(()))
     })

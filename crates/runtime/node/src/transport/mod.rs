@@ -307,10 +307,10 @@ impl Transport {
         self.runtime.block_on(async {
             let all = async {
                 for task in tasks {
-                    let _ = task.await;
+                    let _ended_in_any_way = task.await;
                 }
             };
-            let _ = tokio::time::timeout(CLOSE_MAX, all).await;
+            let _ended_or_timed_out = tokio::time::timeout(CLOSE_MAX, all).await;
         });
     }
 

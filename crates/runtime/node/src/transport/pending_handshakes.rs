@@ -78,7 +78,7 @@ impl PendingHandshakes {
         let place =
             Place { pending_handshakes: Arc::clone(self), number, stays, _present: present };
         if let Some(has_left) = leaving {
-            let _ = has_left.await;
+            let _sent_or_dropped = has_left.await;
         }
         Some(place)
     }
@@ -104,7 +104,7 @@ impl Connections {
 impl Place {
     /// Waits until another connection displaces this one.
     pub(super) async fn lost(&mut self) {
-        let _ = (&mut self.stays).await;
+        let _sent_or_dropped = (&mut self.stays).await;
     }
 }
 

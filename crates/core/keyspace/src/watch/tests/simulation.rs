@@ -424,7 +424,7 @@ impl Simulation {
 
     fn request_progress(&mut self) {
         let Some(client) = self.pick() else { return };
-        let _ = self.hub.progress(self.clients[client].stream);
+        let _ignored = self.hub.progress(self.clients[client].stream);
     }
 
     fn compact(&mut self) {

@@ -124,7 +124,7 @@ fn former_leader_ignores_decision() {
     let keyspace = &mut Keyspace::new();
     let mut former = replica(A, &Limits::default());
     former.data_range_mut().unwrap().set_sequencer(Some(keyspace.local_sequencer.state().reader()));
-    let _ = ["lost", "lost too"].map(|value| keyspace.send(put("a", value)));
+    let _if_still_wanted = ["lost", "lost too"].map(|value| keyspace.send(put("a", value)));
     keyspace.evaluate(A);
     let (term, lost) = keyspace.ranges[A].log[4].clone();
     keyspace.fail_over(A);

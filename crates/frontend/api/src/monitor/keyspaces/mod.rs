@@ -143,7 +143,7 @@ impl KeyspaceCalls {
         drop(records);
         let mut text = String::new();
         // Writing to a string cannot fail.
-        let _ = page::write(&mut text, &rows);
+        let _strings_never_fail = page::write(&mut text, &rows);
         text
     }
 
