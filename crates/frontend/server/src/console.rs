@@ -80,7 +80,6 @@ pub(crate) async fn serve(
     let mut response = match (refusal, path.and_then(|path| path.strip_prefix("api/"))) {
         (None, Some(name)) => gateway::call(frontend, client, name, head, body).await,
         (refusal, _) => {
-            gateway::discard(body).await;
             refusal.unwrap_or_else(|| file(frontend, client, head, path)).map(Body::Whole)
         }
     };

@@ -24,7 +24,7 @@ use crate::access::Provenance;
 use crate::frontend::{Frontend, Purpose};
 use crate::grpc::frame::Source;
 use crate::grpc::metadata::KNOWN_HEADERS;
-use crate::{console, gateway};
+use crate::{console, gateway, unread};
 
 pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
@@ -270,7 +270,7 @@ pub(crate) async fn serve_http1(
     match frontend.config.access.check(&Provenance::of_http1(client.tls, &head)) {
         Ok(sender) => serve(frontend, sender.client(client), purpose, head, body).await,
         Err(refusal) => {
-            gateway::discard(body).await;
+            unread::discard(body).await;
             refusal.map(Body::Whole)
         }
     }
@@ -278,6 +278,17 @@ pub(crate) async fn serve_http1(
 
 /// Serves a request that is not a gRPC call, and whose origin was checked.
 pub(crate) async fn serve(
+    frontend: &Rc<Frontend>,
+    client: &Rc<Client>,
+    purpose: Purpose,
+    head: Parts,
+    body: impl Source + 'static,
+) -> Response<Body> {
+    unread::discard_after(body, async |body| route(frontend, client, purpose, head, body).await)
+        .await
+}
+
+async fn route(
     frontend: &Rc<Frontend>,
     client: &Rc<Client>,
     purpose: Purpose,

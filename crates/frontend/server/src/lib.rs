@@ -41,6 +41,7 @@ mod ports;
 mod refusals;
 mod request;
 mod server;
+mod unread;
 mod waiting;
 
 pub use access::{ANY, Access};

@@ -204,7 +204,6 @@ pub(crate) async fn serve(
         match Box::pin(is_enabled).await {
             Ok(false) => {}
             Ok(true) => {
-                discard(body).await;
                 return error_page(StatusCode::BAD_REQUEST, COMMON_NAME_REFUSED).map(Body::Whole);
             }
             Err(failure) => return failure_page(&failure),
@@ -224,17 +223,6 @@ pub(crate) async fn call(
 ) -> Response<Body> {
     let answer = answer(frontend, client, name, request, body).await;
     answer.unwrap_or_else(|failure| failure_page(&failure))
-}
-
-/// Receives a short body before a refusal. Otherwise the stream is reset, and curl may not show the reason.
-pub(crate) async fn discard(mut body: impl Source) {
-    let mut left: usize = 16 << 10;
-    while left > 0
-        && let Some(Ok(part)) = body.chunk().await
-    {
-        left = left.saturating_sub(part.len());
-        body.consumed(part.len());
-    }
 }
 
 async fn answer(
