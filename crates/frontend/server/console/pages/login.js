@@ -12,7 +12,7 @@ async function enterCluster(user, password) {
 
 async function enterKeyspace(keyspace, user, password) {
   // Without a password, the keyspace must be open or accept the browser's certificate.
-  const explain = (error) => Promise.reject(error.isDenied ? new Error(`${keyspace} needs one of its users and a password (${error.message})`) : error);
+  const explain = (error) => Promise.reject(error.isDenied ? new Error(`the keyspace ${keyspace} needs one of its users and a password (${error.message})`) : error);
   await (password ? logIn(keyspace, user, password) : call(keyspace, 'maintenance/status').catch(explain));
   sessionStorage.tenant = keyspace;
 }
