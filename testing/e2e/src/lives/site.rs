@@ -234,7 +234,10 @@ impl Site {
         eventually("a current backup", || {
             // The time of an idle archive does not advance.
             self.administer("put clock 1")?;
-            let list = json(self.administer("backup list -w json"))?;
+            // A warning follows if the store also has an archive that the cluster has left.
+            let list: Value = serde_json::from_str(
+                self.administer("backup list -w json")?.lines().next().unwrap_or_default(),
+            )?;
             let current =
                 list["archives"].as_array().and_then(|all| all.last()).context("no archive")?;
             // A time in the future is from a wrong clock, and the next index takes it back.

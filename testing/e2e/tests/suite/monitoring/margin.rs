@@ -288,8 +288,8 @@ fn a_hibernating_keyspace_is_not_ready_if_its_clock_would_refuse_a_write() -> Re
 #[ignore = "ci: needs the server's binary"]
 fn a_drained_node_is_named_as_the_cause_of_a_violated_rule() -> Result<()> {
     let site = Site::start("aabc")?;
-    site.shows("node drain m4", &["drained"])?;
-    site.run("keyspace create spread --survive region")?;
+    site.shows("node drain m4", &["has no leaders"])?;
+    site.run("keyspace create spread --survive region --anonymous")?;
     site.shows("status", &["violated rules in", "but is drained: run `quorate node resume m4`"])?;
     site.run("node resume m4")?;
     site.shows("status", &["No problems."]).map(drop)
