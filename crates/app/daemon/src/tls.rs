@@ -146,11 +146,11 @@ impl<'a> Group<'a> {
         Ok(found)
     }
 
-    /// Refuses a filter for certificates that nobody has to present.
+    /// Refuses a filter for certificates that are not required.
     fn check_filter(&self) -> std::result::Result<(), String> {
         match (self.filter()?, self.requirement()) {
             (Some(option), None) => Err(format!(
-                "{option} would refuse nobody, because no certificate is required. Add --{}trusted-ca-file, or remove it",
+                "{option} would refuse no client, because no certificate is required. Add --{}trusted-ca-file, or remove it",
                 self.prefix
             )),
             _ => Ok(()),
@@ -214,7 +214,7 @@ pub(crate) fn check_restrictions(
         && !client_urls.into_iter().flatten().any(|url| url.tls)
     {
         return Err(format!(
-            "{option} would refuse nobody, because no URL for clients uses TLS. Use https in --listen-client-urls, or remove it"
+            "{option} would refuse no client, because no URL for clients uses TLS. Use https in --listen-client-urls, or remove it"
         ));
     }
     clients.check_filter()?;
