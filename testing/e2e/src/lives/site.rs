@@ -234,10 +234,10 @@ impl Site {
         eventually("a current backup", || {
             // The time of an idle archive does not advance.
             self.administer("put clock 1")?;
-            // A warning follows if the store also has an archive that the cluster has left.
-            let list: Value = serde_json::from_str(
-                self.administer("backup list -w json")?.lines().next().unwrap_or_default(),
-            )?;
+            // The command also warns of archives that the cluster has left, and fails for an earlier chain with an emptied object.
+            let mut command =
+                self.side.command_at(&self.side.urls(), &self.with_login("backup list -w json"))?;
+            let list: Value = serde_json::from_slice(&command.output()?.stdout)?;
             let current =
                 list["archives"].as_array().and_then(|all| all.last()).context("no archive")?;
             // A time in the future is from a wrong clock, and the next index takes it back.
