@@ -658,7 +658,10 @@ fn deleting_long_keys_leaves_free_space_for_other_tenants() -> Result<()> {
         crate::tenants::quarantined_replicas::status(&endpoint, &problem, true)?;
         let leases = run(&format!("lease list --keyspace {name}"))?;
         let overdue = leases.lines().nth(1).context("no lease")?;
-        let shown = run(&format!("lease timetolive --keys {overdue} --keyspace {name}"))?;
+        // The keys are binary, and the command prints their bytes.
+        let line = format!("lease timetolive --keys {overdue} --keyspace {name}");
+        let shown = e2e::shell::command(&endpoint, &line)?.output()?.stdout;
+        let shown = String::from_utf8_lossy(&shown);
         ensure!(shown.contains("k599"), "the keys of the overdue lease: {shown:.200}");
         // The remedy of this problem works on the full disk.
         compact(name)?;
