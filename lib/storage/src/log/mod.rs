@@ -127,8 +127,8 @@ pub struct Options {
     pub step_bytes: u32,
     /// Whether a missing log is an error. Otherwise a new one is created.
     pub must_exist: bool,
-    /// A file in another directory, which records how far the log is durable. A shorter log is then refused. Whoever deletes the log on
-    /// purpose must delete this file first.
+    /// A file in another directory, which records how far the log is durable. A shorter log is then refused. A caller that deletes the log
+    /// on purpose must delete this file first.
     pub end_file: Option<PathBuf>,
     /// Postpones cleaning while other background work has used up the budget.
     pub pacer: Arc<dyn Pacer>,

@@ -227,8 +227,10 @@ impl Restore {
         name: &str,
         resolved: &Resolved,
     ) -> Result<Option<Box<migration::Follow>>, Failure> {
-        let described = resolved.description.follow.clone().filter(is_former);
-        let Some(described) = described.filter(|_| name == resolved.point.keyspace()) else {
+        if name != resolved.point.keyspace() {
+            return Ok(None);
+        }
+        let Some(described) = resolved.description.follow.clone().filter(is_former) else {
             return Ok(None);
         };
         let mut record = restored_record(described, resolved.point.revision)?;
