@@ -307,8 +307,9 @@ fn files_of_another_log_are_refused() {
 #[expect(clippy::disallowed_methods, reason = "a reader runs in parallel with the writer")]
 fn readers_follow_entries_that_move() {
     let dir = tempfile::tempdir().unwrap();
-    let options = Options { segment_bytes: 16 << 10, ..small() };
-    let (mut log, _) = Log::open(RealDisk, dir.path(), options).unwrap();
+    let end_file = Some(dir.path().join("log-end"));
+    let options = Options { segment_bytes: 16 << 10, end_file, ..small() };
+    let (mut log, _) = Log::open(RealDisk, &dir.path().join("log"), options).unwrap();
     log.append(&[write(1, vec![data(1, 1, 50), data(2, 1, 50)])]).unwrap();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {

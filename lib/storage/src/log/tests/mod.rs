@@ -25,7 +25,7 @@ use super::{GroupWrite, Log, OpenError, Options, Recovered};
 const DIR: &str = "/log";
 const END: &str = "/log-end";
 
-/// Segments are so small that a few entries fill one.
+/// Segments are so small that a few entries fill one. The path of the end file is for a simulated disk.
 fn small() -> Options {
     Options {
         log_id: 0xfeed,
