@@ -48,6 +48,8 @@ pub const CLAIMS: &[&str] = &[
     "backup: restored with rows",
     "backup: revision restored",
     "backup: summary",
+    "backup: pack",
+    "backup: pieces copied",
     "backup: time restored",
     "bits flipped",
     "bridge",

@@ -198,6 +198,8 @@ impl BackupProfile {
             base_after_bytes: one_of(rng, &[300, 5_000, 1 << 20]),
             sort_bytes: one_of(rng, &[1_000, 1 << 20]),
             uploads: one_of(rng, &[1, 16]),
+            segments_of_interval: one_of(rng, &[0, 0, 1, 4]),
+            pack_bytes: one_of(rng, &[3_000, 1 << 20]),
             ..backup::Limits::default()
         }
     }

@@ -1,6 +1,6 @@
 //! Finds the states that an archive can restore. This needs only the object store and its encryption key, not the cluster (B4).
 //!
-//! A reader lists the directories to find the chains, because the index can lag by one interval. The index says which chains must exist, so
+//! A reader lists the directories to find the chains and the packs, because the index can lag by one interval. The index says which chains must exist, so
 //! that the reader notices a lost one.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,8 @@ use proto::quorate::v1::KeyspaceCreateRequest;
 
 use crate::format::{Changes, Description, Head, Position, Role};
 use crate::index::Index;
-use crate::names::{Directory, is_of_development_build, last_component};
+use crate::names::{self, Directory, PackId, Packs, is_of_development_build};
+use crate::packs::{self, OpenSegment, Pack};
 use crate::walk::Walk;
 use crate::{ArchiveId, BackupError, BaseName, ChainId, Io, RestorePoint, expiry};
 
@@ -43,7 +44,9 @@ pub struct ChainInfo {
     /// The approximate time at which its keyspace was deleted, if it was.
     pub deleted_ms: Option<u64>,
     pub(crate) directory: Directory,
+    /// The last closed segment, and the open one after it.
     pub(crate) last_segment: u64,
+    pub(crate) open: Option<OpenSegment>,
     clock_step: Option<crate::clock::ClockStep>,
 }
 
@@ -76,6 +79,43 @@ pub struct Archive {
     forgotten: BTreeSet<ChainId>,
     /// The latest chain of each range in the index.
     latest: BTreeMap<u64, ChainId>,
+    unindexed: Unindexed,
+}
+
+/// What the packs say that the index does not cover yet.
+#[derive(Clone, Default)]
+struct Unindexed {
+    open: BTreeMap<ChainId, OpenSegment>,
+    /// The error of a corrupt one. It may have had the newest changes of any keyspace.
+    corruption: Option<BackupError>,
+}
+
+impl Unindexed {
+    #[cfg_attr(feature = "broken", broken::variants)]
+    async fn read(io: &Io, archive: ArchiveId, index: &Index) -> Result<Self, BackupError> {
+        let mut found = Self::default();
+        // broken ReadsOnlyIndexedPacks: return Ok(found);
+        let mut names = Vec::new();
+        let add = |name: &str| {
+            if PackId::of(name).is_some_and(|id| !index.packs().contains(id)) {
+                names.push(name.to_owned());
+            }
+        };
+        io.list_all_filled(Packs::new(archive).path(), None, add).await?;
+        for name in names {
+            match Pack::tips(io, name).await {
+                Err(error) if error.is_corruption() => found.corruption = Some(error),
+                tips => {
+                    for tip in tips? {
+                        let known = found.open.remove(&tip.chain);
+                        let open = OpenSegment::later(known, tip.open);
+                        found.open.extend(open.map(|open| (tip.chain, open)));
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
 }
 
 #[expect(clippy::missing_errors_doc, reason = "the type describes them")]
@@ -88,9 +128,8 @@ impl Archive {
     /// Reads the index.
     pub async fn open(io: &Io, id: ArchiveId) -> Result<Self, BackupError> {
         let index = Index::load(io, id).await?;
-        let mut forgotten = BTreeSet::new();
-        let add = |name: &str| forgotten.extend(last_component(name).parse::<ChainId>());
-        io.list_all(&format!("{id}/forgotten"), None, add).await?;
+        let unindexed = Unindexed::read(io, id, &index).await?;
+        let forgotten = names::list_forgotten(io, id).await?;
         let mut required = BTreeMap::<String, Vec<_>>::new();
         for (chain, entry) in index.entries() {
             if entry.tip.base.is_some() && !index.has_expired(entry) && !forgotten.contains(chain) {
@@ -98,7 +137,7 @@ impl Archive {
             }
         }
         let latest = index.entries().keys().map(|&chain| (chain.range, chain)).collect();
-        Ok(Self { id, index, required, forgotten, latest })
+        Ok(Self { id, index, required, forgotten, latest, unindexed })
     }
 
     /// The time up to which all keyspaces are complete, or 0. A restore of several keyspaces to one time can use at most this one (B3).
@@ -235,8 +274,15 @@ impl Archive {
                 None => Ok(None),
             };
         };
-        let indexed = entry.map_or(0, |entry| entry.tip.segments.saturating_sub(1));
+        let open = OpenSegment::later(
+            entry.and_then(|entry| entry.tip.open.clone()),
+            self.unindexed.open.get(&id).cloned(),
+        );
+        let segments =
+            entry.map(|entry| entry.tip.segments).max(open.as_ref().map(|one| one.number));
+        let indexed = segments.map_or(0, |segments| segments.saturating_sub(1));
         // broken TrustsListedSegments: let indexed = 0;
+        let last_segment = directory.last_segment(io, newest.number.max(indexed)).await?;
         Ok(Some(ChainInfo {
             id,
             bases,
@@ -244,7 +290,8 @@ impl Archive {
             complete_ms: entry.map_or(0, |entry| self.index.complete_ms_of(entry)),
             deleted_ms: self.deleted_ms(id),
             clock_step: None,
-            last_segment: directory.last_segment(io, newest.number.max(indexed)).await?,
+            last_segment,
+            open: open.filter(|open| open.number > last_segment),
             directory,
         }))
     }
@@ -259,6 +306,9 @@ impl Archive {
         moment: Moment,
         chain: Option<ChainId>,
     ) -> Result<Resolved, BackupError> {
+        if let (Moment::Newest, Some(error)) = (moment, &self.unindexed.corruption) {
+            return Err(error.clone());
+        }
         let mut highest_revision = 0;
         for id in self.chain_ids(io, keyspace).await?.into_iter().rev() {
             let is_later = matches!(moment, Moment::Time(time_ms) if time_ms < id.began_ms);
@@ -302,9 +352,15 @@ impl Archive {
     /// keyspace still writes to one of these chains.
     pub async fn forget(&self, io: &Io, keyspace: &str) -> Result<usize, BackupError> {
         let ids = self.chain_ids(io, keyspace).await?;
+        // Mark the chains as forgotten first. They are still in the index, so readers would otherwise report their objects as missing.
         for &id in &ids {
-            // Mark the chain as forgotten first. It is still in the index, so readers would otherwise report its objects as missing.
-            io.create(&format!("{}/forgotten/{id}", self.id), Bytes::new()).await?;
+            io.create(&names::forgotten(self.id, id), Bytes::new()).await?;
+        }
+        // The directories come last, because a retry finds the chains by them.
+        if !ids.is_empty() {
+            packs::erase_forgotten(io, self.id).await?;
+        }
+        for &id in &ids {
             let directory = Directory::new(self.id, keyspace, id);
             while !expiry::delete_before(io, &directory, u64::MAX).await? {}
         }
@@ -314,7 +370,8 @@ impl Archive {
 
 impl ChainInfo {
     async fn with_end(self, io: &Io) -> Result<Self, BackupError> {
-        let end = Head::get(io, &self.directory.segment(self.last_segment)).await?.end;
+        let closed = Head::get(io, &self.directory.segment(self.last_segment)).await?.end;
+        let end = self.open.as_ref().map_or(closed, |open| open.end);
         Ok(Self {
             revision: end.revision,
             clock_step: end.clock_step,
@@ -338,9 +395,10 @@ impl ChainInfo {
         let mut point = RestorePoint {
             directory: self.directory.clone(),
             base,
-            last: self.last_segment,
+            last: self.open.as_ref().map_or(self.last_segment, |open| open.number),
             revision,
             time_ms_max,
+            open: self.open.clone(),
         };
         let mut head = Head::get(io, &self.directory.base(base)).await?;
 
@@ -385,6 +443,7 @@ impl ChainInfo {
             return Err(BackupError::WrongClock(reached.revision));
         }
         point.last = head.number;
+        point.open.take_if(|open| open.number > head.number);
         point.revision =
             if let Moment::Revision(revision) = moment { revision } else { reached.revision };
         let time_ms = match moment {

@@ -247,6 +247,15 @@ impl Io {
         self.page(directory, after, false).await
     }
 
+    /// Like [`Io::list`], without the objects that are empty.
+    pub(crate) async fn list_filled(
+        &self,
+        directory: &str,
+        after: Option<String>,
+    ) -> Result<Vec<String>, BackupError> {
+        self.page(directory, after, true).await
+    }
+
     async fn page(
         &self,
         directory: &str,

@@ -34,6 +34,10 @@ pub struct Limits {
     pub rows_bytes: usize,
     /// The number of segments that a shard uploads to one target at a time. It writes a quarter as many bases and summaries.
     pub uploads: usize,
+    /// A shard in which more keyspaces than this change in each interval puts most of their changes into packs (B12).
+    pub segments_of_interval: usize,
+    /// A pack ends with the piece at which it reaches this size. An open segment closes before it exceeds half of it.
+    pub pack_bytes: usize,
 }
 
 impl Default for Limits {
@@ -45,6 +49,8 @@ impl Default for Limits {
             sort_bytes: 128 << 20,
             rows_bytes: 1 << 30,
             uploads: 16,
+            segments_of_interval: 4,
+            pack_bytes: 1 << 20,
         }
     }
 }
@@ -180,6 +186,12 @@ pub(crate) fn hash(content: &[u8]) -> Bytes {
     Bytes::copy_from_slice(blake3::hash(content).as_bytes())
 }
 
+/// Mixes numbers into one that looks random.
+pub(crate) fn hash_u64(numbers: &[u64]) -> u64 {
+    let digest = hash(&Vec::from_iter(numbers.iter().flat_map(|number| number.to_be_bytes())));
+    u64::from_be_bytes(*digest.first_chunk().expect("a hash has 32 bytes"))
+}
+
 pub(crate) fn pack(list: &mut BytesMut, item: &impl Message) {
     item.encode_length_delimited(list).expect("the buffer grows");
 }
@@ -231,19 +243,39 @@ impl Head {
     }
 }
 
+/// Packs changes in the formats of a cluster version.
+#[derive(Default)]
+#[cfg_attr(
+    not(feature = "next-version"),
+    expect(dead_code, reason = "changes have only one format so far")
+)]
+pub(crate) struct ChangeList {
+    pub(crate) packed: BytesMut,
+    active: ActiveVersion,
+    /// The time of the last change.
+    end_ms: u64,
+}
+
+impl ChangeList {
+    pub(crate) fn new(active: ActiveVersion, end: Position) -> Self {
+        Self { packed: BytesMut::new(), active, end_ms: end.commit_ms }
+    }
+
+    pub(crate) fn push(&mut self, change: &Change) {
+        #[cfg(feature = "next-version")]
+        let change = &crate::next::encode(change, self.active, self.end_ms);
+        pack(&mut self.packed, change);
+    }
+}
+
 /// Writes a list of changes, and keeps one part of it in memory.
 pub(crate) struct Writer {
     directory: Directory,
     head: Head,
     part_bytes: usize,
     parts: BytesMut,
-    unwritten: BytesMut,
+    unwritten: ChangeList,
     key_hint: Bytes,
-    #[cfg_attr(
-        not(feature = "next-version"),
-        expect(dead_code, reason = "there is only one format so far")
-    )]
-    active: ActiveVersion,
 }
 
 impl Writer {
@@ -255,28 +287,25 @@ impl Writer {
             head,
             part_bytes: limits.part_bytes,
             parts: BytesMut::new(),
-            unwritten: BytesMut::new(),
+            unwritten: ChangeList::default(),
             key_hint: Bytes::new(),
-            active: ActiveVersion::default(),
         }
     }
 
     /// Lets the writer use the formats of the active version. Otherwise each change keeps its own version.
     pub(crate) fn with_version(self, active: ActiveVersion) -> Self {
-        Self { active, ..self }
+        Self { unwritten: ChangeList::new(active, self.head.end), ..self }
     }
 
     pub(crate) async fn push(&mut self, io: &Io, change: &Change) -> Result<(), BackupError> {
-        if self.unwritten.is_empty() && !change.is_row {
+        if self.unwritten.packed.is_empty() && !change.is_row {
             self.key_hint = change.key.slice(..change.key.len().min(KEY_HINT_BYTES));
         }
-        #[cfg(feature = "next-version")]
-        let change = &crate::next::encode(change, self.active, self.head.end.commit_ms);
-        pack(&mut self.unwritten, change);
-        if self.unwritten.len() < self.part_bytes {
+        self.unwritten.push(change);
+        if self.unwritten.packed.len() < self.part_bytes {
             return Ok(());
         }
-        let content = std::mem::take(&mut self.unwritten).freeze();
+        let content = std::mem::take(&mut self.unwritten.packed).freeze();
         let part = Part { hash: hash(&content), key_hint: std::mem::take(&mut self.key_hint) };
         pack(&mut self.parts, &part);
         self.head.bytes += content.len() as u64;
@@ -289,7 +318,7 @@ impl Writer {
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) async fn finish(self, io: &Io) -> Result<Head, BackupError> {
         let mut head =
-            Head { parts: self.parts.freeze(), tail: self.unwritten.freeze(), ..self.head };
+            Head { parts: self.parts.freeze(), tail: self.unwritten.packed.freeze(), ..self.head };
         head.bytes += head.tail.len() as u64;
         let content = Bytes::from(head.encode_to_vec());
         if head.hash.is_empty() {
@@ -360,7 +389,8 @@ impl Changes {
         Ok(None)
     }
 
-    async fn next_unchecked(&mut self, io: &Io) -> Result<Option<Change>, BackupError> {
+    /// Returns the next change as it is stored, which may be invalid or of a later version.
+    pub(crate) async fn next_unchecked(&mut self, io: &Io) -> Result<Option<Change>, BackupError> {
         while self.unread.is_empty() {
             let Some(part) = unpack::<Part>(&mut self.head.parts, &self.head.name)? else {
                 self.unread = std::mem::take(&mut self.head.tail);

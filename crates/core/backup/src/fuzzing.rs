@@ -88,7 +88,7 @@ pub fn index_samples() -> Vec<Vec<u8>> {
         segments: 3,
         base: Some(BaseName { number: 0, revision: 3, time_ms: 3 }),
         complete_ms: 6,
-        has_commit_wait: false,
+        ..Tip::default()
     };
     let mut index = Index::default();
     index.put(Entry { tip, is_current: true, ..Entry::default() });

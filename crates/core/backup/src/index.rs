@@ -10,7 +10,8 @@ use prost::Message;
 
 use crate::clock::{ArchiveClock, is_future};
 use crate::format::{pack, unpack};
-use crate::names::last_component;
+use crate::names::{PackId, last_component};
+use crate::packs::{OpenSegment, PackSet};
 use crate::{ArchiveId, BackupError, BaseName, ChainId, Io};
 
 /// The number of objects from one full object to the next.
@@ -49,11 +50,26 @@ pub(crate) struct Tip {
     /// The newest base. Without one, nothing can be restored.
     #[prost(message, optional, tag = "4")]
     pub(crate) base: Option<BaseName>,
-    /// These segments have all changes up to this time.
+    /// These segments and the open one have all changes up to this time.
     #[prost(uint64, tag = "5")]
     pub(crate) complete_ms: u64,
     #[prost(bool, tag = "6")]
     pub(crate) has_commit_wait: bool,
+    #[prost(message, optional, tag = "7")]
+    pub(crate) open: Option<OpenSegment>,
+    /// Only in reports: what the stream has found in its keyspace when it began.
+    #[prost(message, optional, tag = "8")]
+    pub(crate) inherited: Option<PlannedPieces>,
+}
+
+/// The number of pieces that earlier leaders have planned for a segment. A later leader adds none, so an archive with more pieces has
+/// another history (B12).
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct PlannedPieces {
+    #[prost(uint64, tag = "1")]
+    pub(crate) segment: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) pieces: u64,
 }
 
 impl Tip {
@@ -64,7 +80,13 @@ impl Tip {
 
     /// Returns a number that identifies this tip, apart from `complete_ms`. Reports send it instead of an unchanged tip.
     pub(crate) fn fingerprint(&self) -> u64 {
-        self.chain.nonce.wrapping_add(self.progress())
+        let pieces = self.open.as_ref().map_or(0, |open| open.pieces);
+        self.chain.nonce.wrapping_add(self.progress()).wrapping_add(pieces << 48)
+    }
+
+    /// Whether a stored tip may be used. Expiry deletes the directory with its name, so the name must not be able to point elsewhere.
+    pub(crate) fn is_possible(&self) -> bool {
+        self.keyspace.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     }
 }
 
@@ -88,6 +110,21 @@ pub(crate) struct Entry {
     /// Whether its keyspace exists, but is now backed up elsewhere or not at all.
     #[prost(bool, tag = "6")]
     pub(crate) is_abandoned: bool,
+    /// Only in the store: the complete time of a tip with an open segment. The tip itself has that of its closed segments there, because
+    /// cluster version 1 reads no packs.
+    #[prost(uint64, tag = "7")]
+    pub(crate) packed_ms: u64,
+}
+
+impl Entry {
+    fn to_stored(&self) -> Self {
+        let mut stored = self.clone();
+        if let Some(open) = &self.tip.open {
+            stored.packed_ms = self.tip.complete_ms;
+            stored.tip.complete_ms = self.tip.complete_ms.min(open.since_ms);
+        }
+        stored
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -95,6 +132,7 @@ struct Object {
     /// The number of the last full object, which may be this one.
     #[prost(uint64, tag = "1")]
     full: u64,
+    /// The time up to which the closed segments of all keyspaces are complete.
     #[prost(uint64, tag = "2")]
     complete_ms: u64,
     #[prost(uint64, tag = "3")]
@@ -108,6 +146,12 @@ struct Object {
     author: Author,
     #[prost(message, required, tag = "7")]
     clock: ArchiveClock,
+    /// The complete time with the open segments, or 0 if they add nothing.
+    #[prost(uint64, tag = "8")]
+    packed_ms: u64,
+    /// An encoded [`PackSet`].
+    #[prost(bytes = "bytes", tag = "9")]
+    packs: Bytes,
 }
 
 /// See the [module](self).
@@ -120,6 +164,8 @@ pub(crate) struct Index {
     changed: BTreeSet<ChainId>,
     is_unsaved: bool,
     entries: BTreeMap<ChainId, Entry>,
+    /// The packs whose tips the entries include. Readers must read the others.
+    packs: PackSet,
     /// All keyspaces of the archive are complete up to this time.
     pub(crate) complete_ms: u64,
     /// The number of keyspaces that the cluster does not back up here.
@@ -151,7 +197,8 @@ impl Index {
             index.add(io, &name(archive, newest.full)).await?;
         }
         Ok(Self {
-            complete_ms: newest.complete_ms,
+            complete_ms: newest.complete_ms.max(newest.packed_ms),
+            packs: PackSet::decode(newest.packs, &name(archive, index.number))?,
             others: newest.others,
             author: newest.author,
             clock: newest.clock,
@@ -177,11 +224,9 @@ impl Index {
     async fn add(&mut self, io: &Io, name: &str) -> Result<Object, BackupError> {
         let mut object = Object::decode(io.get(name).await?)
             .map_err(|error| BackupError::invalid(name, error))?;
-        while let Some(entry) = unpack::<Entry>(&mut object.entries, name)? {
-            // Expiry deletes the directory with this name, so the name must not be able to point elsewhere.
-            let is_name =
-                entry.tip.keyspace.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-            if !is_name || self.entries.len() >= ENTRIES_MAX {
+        while let Some(mut entry) = unpack::<Entry>(&mut object.entries, name)? {
+            entry.tip.complete_ms = entry.tip.complete_ms.max(std::mem::take(&mut entry.packed_ms));
+            if !entry.tip.is_possible() || self.entries.len() >= ENTRIES_MAX {
                 return Err(BackupError::invalid(name, "it has an impossible entry"));
             }
             self.entries.entry(entry.tip.chain).or_insert(entry);
@@ -191,6 +236,23 @@ impl Index {
 
     pub(crate) fn entries(&self) -> &BTreeMap<ChainId, Entry> {
         &self.entries
+    }
+
+    pub(crate) fn packs(&self) -> &PackSet {
+        &self.packs
+    }
+
+    /// Records that the entries include all tips of a pack.
+    pub(crate) fn add_pack(&mut self, id: PackId) {
+        if !self.packs.contains(id) {
+            self.packs.insert(id, id.number);
+            self.is_unsaved = true;
+        }
+    }
+
+    /// Forgets the packs of other writers. If one of them still exists, it is read again.
+    pub(crate) fn retain_writers(&mut self, is_kept: impl Fn(u64) -> bool) {
+        self.packs.retain_writers(is_kept);
     }
 
     /// The time up to which the chain of an entry has all changes.
@@ -268,12 +330,17 @@ impl Index {
         let mut entries = BytesMut::new();
         for (id, entry) in &self.entries {
             if full == number || self.changed.contains(id) {
-                pack(&mut entries, entry);
+                pack(&mut entries, &entry.to_stored());
             }
         }
+        let current = self.entries.values().filter(|entry| entry.is_current);
+        let open = current.filter_map(|entry| entry.tip.open.as_ref());
+        let closed_ms = open.map(|open| open.since_ms).fold(self.complete_ms, u64::min);
         let object = Object {
             full,
-            complete_ms: self.complete_ms,
+            complete_ms: closed_ms,
+            packed_ms: if closed_ms < self.complete_ms { self.complete_ms } else { 0 },
+            packs: self.packs.encode(),
             others: self.others,
             author: self.author,
             clock: self.clock,

@@ -11,7 +11,8 @@ use prost::Message;
 
 use crate::clock::is_future;
 use crate::index::{Entry, Index, Tip};
-use crate::names::Directory;
+use crate::names::{Directory, PackId};
+use crate::packs::{OpenSegment, Sweep};
 use crate::{ArchiveId, Author, BackupError, ChainId, Io, expiry};
 
 /// Even an idle cluster reloads its index after a quarter of the retention time, but at most once in this time. So it notices a clone that
@@ -32,6 +33,15 @@ pub struct Report {
     /// The time up to which all chains in `idle` are complete.
     #[prost(uint64, optional, tag = "4")]
     pub(crate) idle_complete_ms: Option<u64>,
+    /// A stored pack, if `tips` are all of its tips.
+    #[prost(message, optional, tag = "5")]
+    pub(crate) pack: Option<PackId>,
+}
+
+impl Report {
+    pub(crate) fn of_pack(archive: ArchiveId, id: PackId, tips: Vec<Tip>) -> Self {
+        Self { archive: archive.0, tips, pack: Some(id), ..Self::default() }
+    }
 }
 
 /// The keyspaces in one state of the catalog.
@@ -96,6 +106,7 @@ pub struct Indexer {
     author: Author,
     /// The time of the last change of the index. `None` once the stored index says that all keyspaces are complete up to that time.
     unconfirmed_ms: Option<u64>,
+    sweep: Sweep,
 }
 
 impl Indexer {
@@ -109,11 +120,13 @@ impl Indexer {
             round_at: None,
             author,
             unconfirmed_ms: None,
+            sweep: Sweep::default(),
         }
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
     async fn load(&mut self, io: &Io, time_ms: u64) -> Result<(), BackupError> {
+        self.sweep = Sweep::default();
         let loaded = Index::load(io, self.archive).await;
         // Replace a corrupt index with an empty one, which the reports fill again. The only loss is that chains that have already ended
         // never expire.
@@ -158,12 +171,21 @@ impl Indexer {
             index.clock.time_ms = round.time_ms;
         }
         index.withdraw_future_times(round.time_ms);
+        round.reports.splice(..0, self.sweep.take_reports());
         round.drop_future_times();
 
         // 1. Update the entries. A chain that is no longer current must not share the new time of the index.
-        for tip in round.reports.iter().flat_map(|report| &report.tips) {
-            if !is_erased(io, archive, index, &round.roster, tip).await? {
-                add_tip(index, tip);
+        for report in &round.reports {
+            for tip in &report.tips {
+                if has_foreign_pieces(index, tip) {
+                    return Err(BackupError::SharedArchive);
+                }
+                if !is_erased(io, archive, index, &round.roster, tip).await? {
+                    add_tip(index, tip);
+                }
+            }
+            if let Some(id) = report.pack {
+                index.add_pack(id);
             }
         }
         confirm_idle(index, &round.reports);
@@ -192,15 +214,21 @@ impl Indexer {
 
         // 3. Delete expired objects. The stored index now says which chains have ended, so no reader reports their objects as missing.
         let time_ms = round.time_ms.min(index.clock.time_ms);
-        expiry::step(
-            io,
-            archive,
-            index,
-            time_ms.saturating_sub(round.retention_ms),
-            &round.roster.restored,
-        )
-        .await
+        let oldest_ms = time_ms.saturating_sub(round.retention_ms);
+        let expired = expiry::step(io, archive, index, oldest_ms, &round.roster.restored).await;
+        let swept = self.sweep.step(io, archive, index).await;
+        expired.and(swept)
     }
+}
+
+/// Whether the archive has pieces that the keyspace of a tip has never planned. Then its disks have gone back, or a copy of them runs.
+#[cfg_attr(feature = "broken", broken::variants)]
+fn has_foreign_pieces(index: &Index, tip: &Tip) -> bool {
+    // broken IgnoresLaterPieces: return false;
+    let open = index.entries().get(&tip.chain).and_then(|entry| entry.tip.open.as_ref());
+    open.zip(tip.inherited).is_some_and(|(open, planned)| {
+        open.number == planned.segment && open.pieces > planned.pieces
+    })
 }
 
 /// Whether a tip arrives so late that its chain has already expired and been erased. Such a tip must not get a new entry, or readers would
@@ -231,18 +259,25 @@ async fn is_erased(
 
 fn add_tip(index: &mut Index, tip: &Tip) {
     let known = index.entries().get(&tip.chain);
+    let mut entry = known.cloned().unwrap_or_default();
+    // A new leader reports no open segment, so the two parts of a tip advance separately.
+    let open = OpenSegment::later(entry.tip.open.take(), tip.open.clone());
     if known.is_none_or(|known| known.tip.progress() < tip.progress()) {
-        let mut entry = known.cloned().unwrap_or_default();
         // The report of the second base may have been lost. So assume the earliest possible time, which expiry corrects later.
         if entry.tip.base != tip.base && tip.base.is_some_and(|base| base.number > 0) {
             entry
                 .second_base_ms
                 .get_or_insert(entry.tip.base.map_or(tip.chain.began_ms, |base| base.time_ms));
         }
-        entry.tip = Tip { complete_ms: tip.complete_ms.max(entry.tip.complete_ms), ..tip.clone() };
-        index.put(entry);
+        entry.tip = Tip { complete_ms: entry.tip.complete_ms, inherited: None, ..tip.clone() };
     }
-    index.confirm(tip.chain, tip.complete_ms);
+    let reach = |open: &Option<OpenSegment>| open.as_ref().map(OpenSegment::reach);
+    let is_covered = reach(&open) >= reach(&tip.open);
+    entry.tip.open = open.filter(|open| open.number >= entry.tip.segments);
+    index.put(entry);
+    if is_covered {
+        index.confirm(tip.chain, tip.complete_ms);
+    }
 }
 
 fn confirm_idle(index: &mut Index, reports: &[Report]) {

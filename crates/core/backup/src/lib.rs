@@ -15,10 +15,11 @@
 //! | *segment* | the changes of one interval. Segments have consecutive numbers, and each names the hash of its predecessor |
 //! | *base* | the state after one segment |
 //! | *summary* | the last change of each key in consecutive segments. It only saves requests |
+//! | *pack* | a short-lived object with the newest changes of many keyspaces, as *pieces* of their *open* segments |
 //! | *index* | the last segment of each chain, and the time up to which all keyspaces are complete |
 //!
 //! This crate does no I/O and reads no clock. Work with many steps is a [`Coroutine`], which returns each request to its driver. So a node,
-//! the command line and the simulator run the same code. `docs/design/backups.md` has the rules B1 to B11, which the comments name.
+//! the command line and the simulator run the same code. `docs/design/backups.md` has the rules B1 to B12, which the comments name.
 //!
 //! # Sources
 //!
@@ -41,6 +42,7 @@ mod names;
 #[cfg(feature = "next-version")]
 mod next;
 mod pace;
+mod packs;
 mod presence;
 mod probe;
 mod progress;
@@ -69,6 +71,7 @@ pub use index::Author;
 pub use indexer::{Indexer, Report, Roster, Round};
 pub use memory::MemoryStore;
 pub use names::{ArchiveId, BaseName, ChainId, InvalidId};
+pub use packs::PackUploaded;
 pub use probe::{Probe, TARGET_MARK, mark_as_target};
 pub use restore::{NewRange, StateReader, build_range};
 pub use status::Status;

@@ -7,8 +7,12 @@
 //!     ARCHIVE/keyspaces/NAME/CHAIN/data/N                  segment N
 //!     ARCHIVE/keyspaces/NAME/CHAIN/data/N-summary-LEN      the LEN segments up to N
 //!     ARCHIVE/keyspaces/NAME/CHAIN/data/N-part-HASH        a part of the base, the segment or a summary with this N
+//!     ARCHIVE/keyspaces/NAME/CHAIN/data/N-copied-LEN       the first LEN pieces of segment N, which was open when the chain ended
+//!     ARCHIVE/packs/WRITER-NUMBER                          pieces of many keyspaces
+//!     ARCHIVE/packs/WRITER-NUMBER-HASH                     the same pack, without the pieces of forgotten chains
 //! ```
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -118,6 +122,66 @@ pub struct BaseName {
     pub time_ms: u64,
 }
 
+/// Identifies a pack.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub(crate) struct PackId {
+    /// A random number of one shard in one process.
+    #[prost(fixed64, tag = "1")]
+    pub(crate) writer: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) number: u64,
+}
+
+impl PackId {
+    /// The pack in the object with this name.
+    pub(crate) fn of(name: &str) -> Option<Self> {
+        let mut fields = last_component(name).split('-');
+        let writer = u64::from_str_radix(fields.next()?, 16).ok()?;
+        Some(Self { writer, number: fields.next()?.parse().ok()? })
+    }
+}
+
+/// The directory with the packs of an archive.
+pub(crate) struct Packs(String);
+
+impl Packs {
+    pub(crate) fn new(archive: impl fmt::Display) -> Self {
+        Self(format!("{archive}/packs"))
+    }
+
+    pub(crate) fn path(&self) -> &str {
+        &self.0
+    }
+
+    pub(crate) fn name(&self, PackId { writer, number }: PackId) -> String {
+        format!("{}/{writer:016x}-{number:0DIGITS$}", self.0)
+    }
+
+    /// The name of a pack that has lost pieces. `hash` is that of the remaining ones.
+    pub(crate) fn replacement(&self, id: PackId, hash: &[u8]) -> String {
+        format!("{}-{}", self.name(id), digits_of(hash))
+    }
+}
+
+fn digits_of(hash: &[u8]) -> String {
+    hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The object that marks a chain as erased.
+pub(crate) fn forgotten(archive: ArchiveId, chain: ChainId) -> String {
+    format!("{archive}/forgotten/{chain}")
+}
+
+pub(crate) async fn list_forgotten(
+    io: &Io,
+    archive: ArchiveId,
+) -> Result<BTreeSet<ChainId>, BackupError> {
+    let mut chains = BTreeSet::new();
+    let add = |name: &str| chains.extend(last_component(name).parse::<ChainId>());
+    io.list_all(&format!("{archive}/forgotten"), None, add).await?;
+    Ok(chains)
+}
+
 /// The directory of a chain.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Directory {
@@ -132,6 +196,15 @@ impl Directory {
 
     pub(crate) fn keyspace(&self) -> &str {
         self.path.rsplit('/').nth(1).unwrap_or_default()
+    }
+
+    pub(crate) fn is_of(&self, keyspace: &str, chain: ChainId) -> bool {
+        self.keyspace() == keyspace && last_component(&self.path).parse() == Ok(chain)
+    }
+
+    /// The packs of its archive.
+    pub(crate) fn packs(&self) -> Packs {
+        Packs::new(self.path.split('/').next().unwrap_or_default())
     }
 
     pub(crate) fn bases(&self) -> String {
@@ -156,8 +229,11 @@ impl Directory {
     }
 
     pub(crate) fn part(&self, number: u64, hash: &[u8]) -> String {
-        let digits: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
-        format!("{}-part-{digits}", self.segment(number))
+        format!("{}-part-{}", self.segment(number), digits_of(hash))
+    }
+
+    pub(crate) fn copied_pieces(&self, number: u64, pieces: u64) -> String {
+        format!("{}-copied-{pieces:03}", self.segment(number))
     }
 
     /// Returns the bases of the chain, the oldest first.

@@ -53,6 +53,9 @@ pub(crate) struct Progress {
     /// See [`Status::gap_ms`](crate::Status::gap_ms).
     #[prost(uint64, optional, tag = "14")]
     pub(crate) gap_ms: Option<u64>,
+    /// The number of pieces that were planned since the last segment.
+    #[prost(uint64, tag = "15")]
+    pub(crate) pieces: u64,
 }
 
 impl Progress {

@@ -4,6 +4,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use keyspace::split::RangeId;
 
+use crate::packs::Packer;
+
 /// A fair semaphore for streams.
 pub(crate) struct Slots {
     len: usize,
@@ -60,6 +62,7 @@ pub(crate) struct TargetSlots {
     pub(crate) segments: Slots,
     /// For bases and summaries.
     pub(crate) background: Slots,
+    pub(crate) packer: Packer,
 }
 
 #[cfg(test)]

@@ -8,45 +8,45 @@
 //! 3. It commits an entry that records the upload, usually together with the next plan. Only then may the keyspace discard the changes
 //!    (B2).
 //!
-//! A base is the state at the end of a plan. It is written in the background, while later segments continue.
+//! A base is the state at the end of a plan. It is written in the background, while later segments continue. In a shard with many
+//! active keyspaces, most intervals add a [piece](pieces) to a pack instead of a segment.
 
+mod background;
 mod checks;
+mod lane;
+mod pieces;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cluster_version::ClusterVersion;
 use keyspace::protected_revision::{self, ProtectRequest, ProtectedRevision};
 use keyspace::split::RangeId;
 use keyspace::{Error, times};
 use mvcc::View;
 use prost::Message;
 
+use self::lane::Lane;
+use self::pieces::Pieces;
 use crate::assignment::{Assignment, Leader, Target};
 use crate::clock::{ClockStep, is_future};
-use crate::coroutine::BACKOFF;
-use crate::format::{Head, Position, Role, Writer, hash};
-use crate::index::Tip;
+use crate::format::{Head, Position, Role, Writer, hash, hash_u64};
+use crate::index::{PlannedPieces, Tip};
 use crate::names::Directory;
 use crate::pace::Pace;
+use crate::packs::Packer;
 use crate::progress::{Plan, Progress};
 use crate::slots::TargetSlots;
-use crate::upload::Keyspace;
-use crate::{
-    ArchiveId, BackupError, BaseName, ChainId, Coroutine, Limits, Running, Status, presence,
-    summary,
-};
-
-/// A keyspace with changes gets a new base after this time, or after its retention time if that is shorter. So old data expires.
-const BASE_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
+use crate::upload::{Keyspace, PieceChanges};
+use crate::{ArchiveId, BackupError, ChainId, Coroutine, Limits, Status, presence, summary};
 
 /// The delay before the stream checks whether its proposal was applied, and the delay before it retries the proposal.
 const LOOK_AFTER: Duration = Duration::from_millis(20);
 const RESEND_AFTER: Duration = Duration::from_secs(1);
 
-/// The maximum number of attempts for each request. A base gets more, because a failed base must start again from its beginning.
-const SEGMENT_ATTEMPTS: u32 = 3;
-const BASE_ATTEMPTS: u32 = 12;
+/// The maximum number of attempts for each request.
+pub(crate) const SEGMENT_ATTEMPTS: u32 = 3;
 
 /// What the shard must do for a stream.
 pub enum Action {
@@ -76,50 +76,12 @@ pub struct Finished(Work);
 
 enum Work {
     Segment(Result<Head, BackupError>),
+    /// `None` if the changes are too large for a piece.
+    Piece(Result<Option<PieceChanges>, Error>),
     Base(Result<Head, BackupError>),
     Summary(Result<(), BackupError>),
     /// The wall-clock time at which a presence check began, and the number of segments that it has found.
     Check(u64, Result<u64, BackupError>),
-}
-
-/// Runs one coroutine at a time, with pauses after failures.
-#[derive(Default)]
-struct Lane {
-    running: Option<Running>,
-    failures: u32,
-    error: Option<String>,
-    paused_until: Duration,
-}
-
-impl Lane {
-    fn is_ready(&self, now: Duration) -> bool {
-        self.running.is_none() && self.paused_until <= now
-    }
-
-    fn start(
-        &mut self,
-        purpose: Purpose,
-        target: &Arc<Target>,
-        coroutine: Coroutine<Work>,
-    ) -> Action {
-        assert!(self.running.is_none(), "a lane has one coroutine");
-        self.running = Some(coroutine.running());
-        Action::Run(purpose, Arc::clone(target), coroutine.map(Finished))
-    }
-
-    fn end(&mut self, now: Duration, error: Option<&BackupError>) {
-        let failures = self.failures.saturating_add(1);
-        *self = error.map_or_else(Self::default, |error| Self {
-            running: None,
-            failures,
-            error: Some(error.to_string()),
-            paused_until: now + BACKOFF.after_failures(failures),
-        });
-    }
-
-    fn error(&self) -> Option<String> {
-        self.running.as_ref().and_then(Running::failure).or_else(|| self.error.clone())
-    }
 }
 
 /// A base that is not complete yet. Its revision is protected from compaction.
@@ -163,6 +125,9 @@ pub(crate) struct Stream {
     segment: Lane,
     background: Lane,
     next_base: Option<NextBase>,
+    pieces: Pieces,
+    /// What the last row of another stream has said.
+    inherited: Option<PlannedPieces>,
     /// When the next interval begins.
     plan_at: Duration,
     pace: Pace,
@@ -192,6 +157,8 @@ impl Stream {
             segment: Lane::default(),
             background: Lane::default(),
             next_base: None,
+            pieces: Pieces::default(),
+            inherited: None,
             plan_at: Duration::ZERO,
             pace: Pace::default(),
             complete_ms: 0,
@@ -227,6 +194,8 @@ impl Stream {
         self.segment.running = None;
         self.background.running = None;
         self.next_base = None;
+        self.pieces = Pieces::default();
+        self.inherited = None;
         self.complete_ms = 0;
         self.plan_at = Duration::ZERO;
     }
@@ -236,12 +205,17 @@ impl Stream {
         &mut self,
         now: Duration,
         leader: &Leader,
-        slots: Option<&mut TargetSlots>,
+        mut slots: Option<&mut TargetSlots>,
     ) -> Result<Vec<Action>, Error> {
         if is_future(self.complete_ms, leader.time_ms) {
             self.complete_ms = 0;
         }
         if self.has_new_clock_step(leader) {
+            self.settled = None;
+        }
+        if let Some((wanted, slots)) = self.assignment.as_ref().zip(slots.as_mut())
+            && self.pieces.close_if_due(now, wanted.target.interval, &mut slots.packer)
+        {
             self.settled = None;
         }
 
@@ -289,6 +263,8 @@ impl Stream {
             self.begin_chain(&mut visit);
         } else if let Some(plan) = self.progress.plan {
             self.upload_segment(&mut visit, plan);
+        } else if self.pieces.planned_end().is_some() {
+            self.read_piece(&mut visit);
         } else {
             self.upload_base(&mut visit);
             self.plan(&mut visit)?;
@@ -297,9 +273,19 @@ impl Stream {
         Ok(visit.actions)
     }
 
+    /// The position up to which the store has all changes, in segments or in packs.
+    fn stored_end(&self) -> Position {
+        self.pieces.open().map_or(self.progress.uploaded, |open| open.end)
+    }
+
+    /// The position at the end of the upload that is planned or running.
+    fn planned_end(&self) -> Option<Position> {
+        self.progress.plan.map(|plan| plan.end).or(self.pieces.planned_end())
+    }
+
     /// Whether the wall clock has jumped back, and no uploaded segment records that jump yet.
     fn has_new_clock_step(&self, leader: &Leader) -> bool {
-        let Position { clock_step, seen_ms, .. } = self.progress.uploaded;
+        let Position { clock_step, seen_ms, .. } = self.stored_end();
         ClockStep::after(clock_step, seen_ms, leader.time_ms) != clock_step
     }
 
@@ -322,6 +308,8 @@ impl Stream {
                         .contains(&found.summarized)
             };
             self.progress = Progress::decode(progress).ok().filter(is_possible).unwrap_or_default();
+            let Progress { segments: segment, pieces, .. } = self.progress;
+            self.inherited = Some(PlannedPieces { segment, pieces });
         }
         if row.as_ref().is_some_and(|row| row.has_gap) {
             self.broken =
@@ -376,8 +364,7 @@ impl Stream {
     }
 
     fn next_nonce(&mut self, time_ms: u64) -> u64 {
-        let digest = hash(&[self.nonce, self.range.0, time_ms].map(u64::to_be_bytes).concat());
-        self.nonce = u64::from_be_bytes(*digest.first_chunk().expect("a hash has 32 bytes"));
+        self.nonce = hash_u64(&[self.nonce, self.range.0, time_ms]);
         self.nonce
     }
 
@@ -426,7 +413,7 @@ impl Stream {
 
     /// Advances the time up to which the chain is complete. The caller knows that the store has all changes of the leader's state.
     fn confirm(&mut self, leader: &Leader) {
-        assert!(self.progress.plan.is_none(), "B3: a stream confirms only what the store has");
+        assert!(self.planned_end().is_none(), "B3: a stream confirms only what the store has");
         if let Some(closed_ms) =
             self.assignment.as_ref().and_then(|wanted| leader.closed_ms(wanted))
         {
@@ -434,18 +421,7 @@ impl Stream {
         }
     }
 
-    fn needs_base(&self, visit: &Visit<'_>) -> bool {
-        let Progress { base, base_bytes, later_bytes, .. } = self.progress;
-        let is_old = |base: BaseName| {
-            let age = Duration::from_millis(visit.leader.time_ms.saturating_sub(base.time_ms));
-            later_bytes > 0 && age >= visit.wanted.target.retention.min(BASE_AGE_MAX)
-        };
-        self.next_base.is_none()
-            && (base.is_none_or(is_old)
-                || later_bytes > base_bytes.max(self.limits.base_after_bytes))
-    }
-
-    /// Plans a segment at the beginning of an interval with changes, and as soon as a base may begin.
+    /// Plans a segment or a piece at the beginning of an interval with changes, and a segment as soon as a base may begin.
     fn plan(&mut self, visit: &mut Visit<'_>) -> Result<(), Error> {
         assert!(self.progress.plan.is_none(), "B1: a plan remains until its segment is stored");
         let begins_base = self.needs_base(visit)
@@ -459,19 +435,28 @@ impl Stream {
         if !begins_base && self.progress.segments == 0 {
             return Ok(());
         }
-        let uploaded = self.progress.uploaded;
-        let has_changes = visit.view.revision().0 > uploaded.revision
+        let stored = self.stored_end();
+        let has_changes = visit.view.revision().0 > stored.revision
+            || protected_revision::journal(&visit.view, stored.index)?.next().is_some();
+        // Only a segment releases the history for which a compaction waits.
+        let delays_compaction = visit.view.protected_from() < visit.view.compacted();
+        let needs_segment = begins_base
             || self.description != self.progress.description
             || self.has_new_clock_step(visit.leader)
-            || Role::of(&visit.view)? != uploaded.role()
-            || protected_revision::journal(&visit.view, uploaded.index)?.next().is_some();
+            || Role::of(&visit.view)? != stored.role()
+            || (self.pieces.open().is_some() && (self.pieces.must_close() || delays_compaction));
         if begins_base {
             self.next_base = Some(NextBase::Planned(visit.view.clone()));
         }
-        if has_changes || begins_base {
-            let end = position_after(uploaded, visit)?;
+        if has_changes || needs_segment {
+            let end = position_after(stored, visit)?;
             self.planned_ms = Some(visit.leader.time_ms);
-            self.progress.plan = Some(Plan { nonce: self.next_nonce(end.seen_ms), end });
+            let has_turn = has_changes
+                && visit.slots.packer.take_turn(visit.now, visit.wanted.target.interval);
+            if needs_segment || delays_compaction || has_turn || !self.plan_piece(visit, end) {
+                self.progress.plan = Some(Plan { nonce: self.next_nonce(end.seen_ms), end });
+                self.pieces.segment_planned();
+            }
             self.progress.behind_since_ms.get_or_insert(if self.complete_ms > 0 {
                 self.complete_ms
             } else {
@@ -485,8 +470,10 @@ impl Stream {
             self.pace = Pace::default();
             self.confirm(visit.leader);
         }
-        let has_work =
-            self.uses_background() || self.needs_base(visit) || self.next_summary().is_some();
+        let has_work = self.planned_end().is_some()
+            || self.uses_background()
+            || self.needs_base(visit)
+            || self.next_summary().is_some();
         if self.store_progress(visit) && !has_work {
             self.settled = Some(visit.view.applied().index);
         }
@@ -538,61 +525,9 @@ impl Stream {
         ));
     }
 
-    fn upload_base(&mut self, visit: &mut Visit<'_>) {
-        let Some(NextBase::Planned(view)) = &self.next_base else { return };
-        let view = view.clone();
-        let end = self.progress.uploaded;
-        assert_eq!(view.applied().index, end.index, "a base is the state after its segment");
-        assert!(self.progress.segments > 0, "B1: a base follows a stored segment");
-        self.next_base = Some(NextBase::Writing(end.revision));
-        let directory = self.directory(visit);
-        let number = self.progress.segments - 1;
-        let head = Head {
-            name: directory.base(base_name(number, end)),
-            number,
-            hash: self.progress.hash.clone(),
-            end,
-            description: Some(visit.wanted.description.clone()),
-            ..Head::default()
-        };
-        let writer = Writer::new(&directory, head, &self.limits).with_version(visit.wanted.version);
-        let keyspace = Keyspace { range: self.range, state: visit.state.clone() };
-        let work = async move |io| Work::Base(keyspace.write_base(&io, writer, view).await);
-        visit.actions.push(self.background.start(
-            Purpose::Background,
-            &visit.wanted.target,
-            Coroutine::new(BASE_ATTEMPTS, work),
-        ));
-    }
-
-    /// Returns the last segment of the next block to summarize, or `None` if that block is not complete yet.
-    fn next_summary(&self) -> Option<u64> {
-        self.progress.base?;
-        Some(self.progress.summarized + summary::FANOUT)
-            .filter(|&last| last < self.progress.segments)
-    }
-
-    fn summarize(&mut self, visit: &mut Visit<'_>) {
-        let Some((base, last)) = self.progress.base.zip(self.next_summary()) else { return };
-        if self.next_base.is_none()
-            && self.background.is_ready(visit.now)
-            && visit.slots.background.acquire(self.range)
-        {
-            let directory = self.directory(visit);
-            let limits = self.limits;
-            let work = async move |io| {
-                Work::Summary(summary::write(&io, &directory, base.number, last, &limits).await)
-            };
-            visit.actions.push(self.background.start(
-                Purpose::Background,
-                &visit.wanted.target,
-                Coroutine::new(SEGMENT_ATTEMPTS, work),
-            ));
-        }
-    }
-
-    pub(crate) fn finish(&mut self, now: Duration, Finished(work): Finished) {
+    pub(crate) fn finish(&mut self, now: Duration, Finished(work): Finished, packer: &mut Packer) {
         let result = match work {
+            Work::Piece(result) => return self.piece_read(now, result, packer),
             Work::Segment(result) => {
                 assert!(self.is_uploading(), "B1: a cancelled upload does not count");
                 let result = result.and_then(|head| self.check_own(head));
@@ -648,21 +583,15 @@ impl Stream {
         let plan = progress.plan.expect("a segment has a plan");
         progress.plan = None;
         progress.segments += 1;
+        progress.pieces = 0;
         progress.hash = Bytes::copy_from_slice(&head.hash);
         progress.uploaded = plan.end;
         progress.later_bytes = progress.later_bytes.saturating_add(head.bytes);
         if let Some(description) = &head.description {
             progress.description = hash(description);
         }
-        // After a clock was far ahead, commit times stay in the future. The indexer ignores such times, so one busy keyspace would stop the
-        // complete time of its whole archive. Use the wall-clock time of the plan instead.
-        let present = |time_ms| {
-            self.planned_ms.filter(|&wall_ms| is_future(time_ms, wall_ms)).unwrap_or(time_ms)
-        };
-        if progress.base.is_some() {
-            progress.behind_since_ms = Some(present(plan.end.seen_ms));
-        }
-        self.complete_ms = self.complete_ms.max(present(plan.end.complete_ms));
+        self.pieces.segment_uploaded(head.bytes);
+        self.reach(plan.end);
         // Skip the summary of a block of large segments. Otherwise a coroutine would download the block, only to find it too large.
         if self.pace.is_fast()
             && self.background.running.is_none()
@@ -672,14 +601,17 @@ impl Stream {
         }
     }
 
-    fn base_uploaded(&mut self, head: &Head) {
-        let progress = &mut self.progress;
-        if progress.base.replace(base_name(head.number, head.end)).is_none() {
-            progress.behind_since_ms = Some(progress.uploaded.seen_ms);
+    /// Advances the complete time, now that the store has all changes up to `end`.
+    fn reach(&mut self, end: Position) {
+        // After a clock was far ahead, commit times stay in the future. The indexer ignores such times, so one busy keyspace would stop the
+        // complete time of its whole archive. Use the wall-clock time of the plan instead.
+        let present = |time_ms| {
+            self.planned_ms.filter(|&wall_ms| is_future(time_ms, wall_ms)).unwrap_or(time_ms)
+        };
+        if self.progress.base.is_some() {
+            self.progress.behind_since_ms = Some(present(end.seen_ms));
         }
-        progress.base_bytes = head.bytes;
-        progress.later_bytes = 0;
-        progress.summarized = head.number;
+        self.complete_ms = self.complete_ms.max(present(end.complete_ms));
     }
 
     /// Returns when [`Stream::reconcile`] must be called next. It must also be called when a coroutine has ended, and when the stream gets
@@ -720,11 +652,14 @@ impl Stream {
             segments,
             base,
             complete_ms: self.complete_ms,
+            open: self.pieces.open().cloned(),
+            inherited: self.inherited.filter(|_| has_packs(wanted)),
         })
     }
 
     pub(crate) fn status(&self, time_ms: u64) -> Status {
-        let Progress { base, uploaded, plan, behind_since_ms, gap_ms, .. } = self.progress;
+        let Progress { base, behind_since_ms, gap_ms, .. } = self.progress;
+        let uploaded = self.stored_end();
         Status {
             epoch: self.assignment.as_ref().map(|wanted| wanted.epoch),
             age_ms: behind_since_ms.map_or(0, |since_ms| time_ms.saturating_sub(since_ms)),
@@ -732,7 +667,7 @@ impl Stream {
             error: (self.segment.error().or_else(|| self.background.error()))
                 .or_else(|| self.evidence.failure()),
             is_failing: self.background.failures > 1,
-            upload_ms: plan.map_or(0, |plan| time_ms.saturating_sub(plan.end.seen_ms)),
+            upload_ms: self.planned_end().map_or(0, |end| time_ms.saturating_sub(end.seen_ms)),
             gap_ms,
             checked_ms: self.evidence.held_ms,
             unreadable: self.evidence.failure(),
@@ -741,8 +676,9 @@ impl Stream {
     }
 }
 
-fn base_name(number: u64, end: Position) -> BaseName {
-    BaseName { number, revision: end.revision, time_ms: end.seen_ms }
+/// Whether all nodes can read packs.
+fn has_packs(wanted: &Assignment) -> bool {
+    wanted.version.version >= ClusterVersion::SECOND
 }
 
 /// Returns the position of the leader's current state, as the end of the segment that follows `earlier`.

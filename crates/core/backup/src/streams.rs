@@ -1,14 +1,19 @@
 //! The streams of one shard: when each is due, which may upload, and what they report.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use keyspace::Error;
 use keyspace::split::RangeId;
 
+use crate::packs::{PIECES_OF_PACK_MAX, Packer};
 use crate::slots::{Slots, TargetSlots};
 use crate::stream::Stream;
-use crate::{Action, ArchiveId, Assignment, Finished, Leader, Limits, Report, Status};
+use crate::{
+    Action, ArchiveId, Assignment, Coroutine, Finished, Leader, Limits, PackUploaded, Report,
+    Status, Target,
+};
 
 /// A stream whose range cannot serve it yet is visited again after this time.
 const WAIT: Duration = Duration::from_millis(100);
@@ -19,7 +24,7 @@ const REPORTS_OF_CHANGE: u64 = 3;
 const RESEND_EVERY: u64 = 16;
 
 /// The maximum number of keyspaces in one report, which keeps it below 256 KiB.
-const REPORT_LEN_MAX: usize = 1024;
+const REPORT_LEN_MAX: usize = PIECES_OF_PACK_MAX;
 
 struct Entry {
     stream: Stream,
@@ -106,10 +111,11 @@ impl Streams {
         }
     }
 
-    /// Returns the earliest time at which a stream is due.
+    /// Returns the earliest time at which a stream or a pack is due.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
-        self.schedule.first().map(|&(at, _)| at)
+        let packs = self.slots.values().filter_map(|slots| slots.packer.next_deadline());
+        packs.chain(self.schedule.first().map(|&(at, _)| at)).min()
     }
 
     /// Returns a stream that is due. Unless the caller [reconciles](Streams::reconcile) it, it is due again a little later.
@@ -135,6 +141,7 @@ impl Streams {
         let new_slots = || TargetSlots {
             segments: Slots::new(self.limits.uploads),
             background: Slots::new(self.limits.uploads / 4),
+            packer: Packer::new(self.seed, self.limits),
         };
         let mut slots = archive.map(|archive| self.slots.entry(archive).or_insert_with(new_slots));
         let mut actions = entry.stream.reconcile(now, leader, slots.as_deref_mut())?;
@@ -165,10 +172,34 @@ impl Streams {
     /// If the stream was removed. Removing it cancels its coroutines, so the caller must not pass their results.
     pub fn finish(&mut self, now: Duration, range: RangeId, finished: Finished) {
         let entry = self.entries.get_mut(&range).expect("a coroutine ends with its stream");
-        entry.stream.finish(now, finished);
         let archive = entry.archive();
+        let slots = archive.and_then(|archive| self.slots.get_mut(&archive));
+        entry.stream.finish(now, finished, &mut slots.expect("a coroutine has a slot").packer);
         self.release(now, range, archive);
         self.set_due(range, Some(now));
+    }
+
+    /// Returns the uploads of the packs that are due. The caller must run each, and pass its result to [`Streams::finish_pack`].
+    pub fn begin_packs(&mut self, now: Duration) -> Vec<(Arc<Target>, Coroutine<PackUploaded>)> {
+        self.slots.values_mut().filter_map(|slots| slots.packer.begin(now)).collect()
+    }
+
+    /// Tells the streams whether their pieces are stored.
+    pub fn finish_pack(&mut self, now: Duration, PackUploaded { archive, id, tips }: PackUploaded) {
+        if let Some(slots) = self.slots.get_mut(&archive) {
+            slots.packer.end();
+        }
+        for tip in &tips {
+            let range = RangeId(tip.chain.range);
+            if let Some(entry) = self.entries.get_mut(&range)
+                && entry.stream.piece_uploaded(now, tip, id.is_some())
+            {
+                self.set_due(range, Some(now));
+            }
+        }
+        if let Some(id) = id {
+            self.reports.entry(archive).or_default().push(Report::of_pack(archive, id, tips));
+        }
     }
 
     /// Whether a range may hibernate with this applied index.
@@ -208,7 +239,10 @@ impl Streams {
         entry.complete_ms = tip.complete_ms;
         entry.reports += 1;
         let reports = self.reports.entry(archive).or_default();
-        if reports.last().is_none_or(|last| last.tips.len() + last.idle.len() >= REPORT_LEN_MAX) {
+        let is_full = |last: &Report| {
+            last.pack.is_some() || last.tips.len() + last.idle.len() >= REPORT_LEN_MAX
+        };
+        if reports.last().is_none_or(is_full) {
             reports.push(Report { archive: archive.0, ..Report::default() });
         }
         let report = reports.last_mut().expect("there is one");

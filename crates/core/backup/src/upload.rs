@@ -1,4 +1,4 @@
-//! Reads segments and bases from a keyspace, with one range or many, and writes them to the store.
+//! Reads segments, pieces and bases from a keyspace, with one range or many, and writes them to the store.
 //!
 //! The keyspace [protects](keyspace::protected_revision) the history that an upload needs. So each page can be read from a new view, and a
 //! slow store pins no memtable.
@@ -10,7 +10,7 @@ use keyspace::split::{Layout, RangeId};
 use keyspace::{Error, protected_revision, times};
 use mvcc::{Record, Revision, View};
 
-use crate::format::{Change, Head, Position, Writer};
+use crate::format::{Change, ChangeList, Head, Position, Writer};
 use crate::{BackupError, Io};
 
 /// The size of the rows that are read from one view.
@@ -22,9 +22,46 @@ pub(crate) struct Keyspace {
     pub(crate) state: mvcc::Reader,
 }
 
-impl Keyspace {
-    /// Writes the changes between two positions: those of rows, and then those of keys.
+/// Reads the changes between two positions: those of rows, and then those of keys.
+struct Between<'a> {
+    keyspace: &'a Keyspace,
+    /// The journal was read up to this index.
+    index: u64,
+    start: Position,
+    end: Position,
+    keys: Option<Reader>,
+}
+
+impl Between<'_> {
+    /// Returns some changes, or `None` after the last one.
     #[cfg_attr(feature = "broken", broken::variants)]
+    async fn next(&mut self, io: &Io) -> Result<Option<Vec<Change>>, Error> {
+        let Self { keyspace, start, end, .. } = *self;
+        // broken BacksUpOnlyKeys: self.index = end.index;
+        if self.index < end.index {
+            return keyspace.journal(&mut self.index, end.index).map(Some);
+        }
+        if self.keys.is_none() && start.revision < end.revision {
+            self.keys = Some(Reader::changes(start.revision, end.revision, keyspace.sources()?));
+        }
+        let Some(reader) = &mut self.keys else { return Ok(None) };
+        keyspace.next_page(io, reader).await?.map(|page| keyspace.with_times(page)).transpose()
+    }
+}
+
+/// The changes for a piece.
+pub(crate) struct PieceChanges {
+    pub(crate) packed: bytes::Bytes,
+    /// The number of changes of rows among them.
+    pub(crate) rows: u64,
+}
+
+impl Keyspace {
+    fn between(&self, start: Position, end: Position) -> Between<'_> {
+        Between { keyspace: self, index: start.index, start, end, keys: None }
+    }
+
+    /// Writes the changes between two positions.
     pub(crate) async fn write_segment(
         &self,
         io: &Io,
@@ -32,22 +69,37 @@ impl Keyspace {
         start: Position,
         end: Position,
     ) -> Result<Head, BackupError> {
-        let mut index = start.index;
-        // broken BacksUpOnlyKeys: index = end.index;
-        while index < end.index {
-            for change in self.journal(&mut index, end.index)? {
-                writer.push(io, &change).await?;
+        let mut between = self.between(start, end);
+        while let Some(changes) = between.next(io).await? {
+            for change in &changes {
+                writer.push(io, change).await?;
             }
         }
-        if start.revision < end.revision {
-            let mut reader = Reader::changes(start.revision, end.revision, self.sources()?);
-            while let Some(page) = self.next_page(io, &mut reader).await? {
-                for change in self.with_times(page)? {
-                    writer.push(io, &change).await?;
+        self.check_protected()?;
+        writer.finish(io).await
+    }
+
+    /// Reads the changes between two positions into an empty list. Returns `None` if they exceed `bytes_max`.
+    pub(crate) async fn read_piece(
+        &self,
+        io: &Io,
+        mut list: ChangeList,
+        (start, end): (Position, Position),
+        bytes_max: u64,
+    ) -> Result<Option<PieceChanges>, Error> {
+        let mut between = self.between(start, end);
+        let mut rows = 0;
+        while let Some(changes) = between.next(io).await? {
+            for change in &changes {
+                list.push(change);
+                rows += u64::from(change.is_row);
+                if list.packed.len() as u64 > bytes_max {
+                    return Ok(None);
                 }
             }
         }
-        self.finish(io, writer).await
+        self.check_protected()?;
+        Ok(Some(PieceChanges { packed: list.packed.freeze(), rows }))
     }
 
     /// Writes the state of a view: its rows, and then its keys in order. Rows have no history, so only they need the view itself.
@@ -75,18 +127,15 @@ impl Keyspace {
                 writer.push(io, &change).await?;
             }
         }
-        self.finish(io, writer).await
+        self.check_protected()?;
+        writer.finish(io).await
     }
 
-    /// Writes the head, unless the protected revision was removed or has a gap. After a gap, the data that was read is unreliable: the
-    /// journal may have lacked changes, and a recovered range may have answered with other keys.
-    async fn finish(&self, io: &Io, writer: Writer) -> Result<Head, BackupError> {
-        if protected_revision::ProtectedRevision::of(&self.state.view())?
-            .is_none_or(|row| row.has_gap)
-        {
-            return Err(Error::Compacted.into());
-        }
-        writer.finish(io).await
+    /// Fails if the protected revision was removed or has a gap. After a gap, the data that was read is unreliable: the journal may have
+    /// lacked changes, and a recovered range may have answered with other keys.
+    fn check_protected(&self) -> Result<(), Error> {
+        let row = protected_revision::ProtectedRevision::of(&self.state.view())?;
+        if row.is_none_or(|row| row.has_gap) { Err(Error::Compacted) } else { Ok(()) }
     }
 
     /// Returns the next batch of row changes, from whole log entries after the index `read` and up to `last`. Advances `read` past them.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::format::{Changes, Head};
+use crate::packs::OpenSegment;
 use crate::{BackupError, ChainInfo, Io, summary};
 
 /// A verification ends after this number of errors.
@@ -82,6 +83,11 @@ impl ChainInfo {
                 break;
             }
         }
+        if let Some(open) = &self.open {
+            let previous = starts.remove(&1).flatten().filter(|_| verified.errors.is_empty());
+            let checked = self.check_open(io, open, previous, &mut verified).await;
+            verified.note(checked)?;
+        }
         if !verified.errors.is_empty() {
             // Objects that have expired during the verification are not corrupt. If there are any, verify the rest of the chain again.
             let oldest = self.directory.list_bases(io).await?.first().map(|base| base.number);
@@ -122,11 +128,36 @@ impl ChainInfo {
                 format!("it does not end with {segment}: one of them is from another history"),
             ));
         }
-        crate::archive::description_of(&head)?;
-        let mut changes = Changes::new(&self.directory, &head);
+        self.check_changes(io, &head, verified).await?;
+        Ok(Some(head))
+    }
+
+    /// `previous` is the hash of the last closed segment, if that is known.
+    async fn check_open(
+        &self,
+        io: &Io,
+        open: &OpenSegment,
+        previous: Option<Bytes>,
+        verified: &mut Verified,
+    ) -> Result<(), BackupError> {
+        let head = open.read(io, &self.directory).await?;
+        if let Some(hash) = previous {
+            head.check_follows(&self.directory.segment(self.last_segment), &hash)?;
+        }
+        self.check_changes(io, &head, verified).await
+    }
+
+    async fn check_changes(
+        &self,
+        io: &Io,
+        head: &Head,
+        verified: &mut Verified,
+    ) -> Result<(), BackupError> {
+        crate::archive::description_of(head)?;
+        let mut changes = Changes::new(&self.directory, head);
         while changes.next(io).await?.is_some() {}
         verified.objects += 1;
         verified.bytes = verified.bytes.saturating_add(head.bytes);
-        Ok(Some(head))
+        Ok(())
     }
 }

@@ -6,6 +6,7 @@ use prost::Message;
 
 use crate::format::{Change, Head, Position, hash};
 use crate::names::Directory;
+use crate::packs::OpenSegment;
 use crate::{BackupError, BaseName, Io, summary};
 
 /// One state in an archive. It stays the same while its chain grows, so several nodes can each read a part of it.
@@ -24,6 +25,9 @@ pub struct RestorePoint {
     /// The state has no change with a later commit time.
     #[prost(uint64, tag = "5")]
     pub(crate) time_ms_max: u64,
+    /// If the segment `last` was still open: the part of it that was stored.
+    #[prost(message, optional, tag = "6")]
+    pub(crate) open: Option<OpenSegment>,
 }
 
 impl RestorePoint {
@@ -44,7 +48,7 @@ impl RestorePoint {
     /// these can change.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        let moment = Self { base: BaseName::default(), last: 0, ..self.clone() };
+        let moment = Self { base: BaseName::default(), last: 0, open: None, ..self.clone() };
         u64::from_be_bytes(
             *hash(&moment.encode_to_vec()).first_chunk().expect("a hash has 32 bytes"),
         )
@@ -91,7 +95,7 @@ impl Walk {
             number: base.number,
             name: base.name.clone(),
             hash: base.hash.clone(),
-            too_far: point.last.saturating_add(1),
+            too_far: point.last.saturating_add(point.open.is_none().into()),
         }
     }
 
@@ -99,9 +103,13 @@ impl Walk {
         if self.number >= self.point.last {
             return Ok(None);
         }
-        let head = match self.longest_summary(io).await? {
-            Some(summary) => summary,
-            None => Head::get(io, &self.point.directory.segment(self.number + 1)).await?,
+        let next = self.number + 1;
+        let head = match (self.longest_summary(io).await?, &self.point.open) {
+            (Some(summary), _) => summary,
+            (None, Some(open)) if open.number == next => {
+                open.read(io, &self.point.directory).await?
+            }
+            (None, _) => Head::get(io, &self.point.directory.segment(next)).await?,
         };
         head.check_follows(&self.name, &self.hash)?;
         self.number = head.number;

@@ -1,5 +1,6 @@
 //! Each rule of backups, with one keyspace. A broken variant shows for each scenario that it can fail.
 
+mod packs;
 mod world;
 
 use std::time::Duration;
@@ -12,7 +13,10 @@ fn assert_newest(world: &mut World) {
 }
 
 fn failures_lose_no_moment(seed: u64) {
-    let mut world = World::new(seed);
+    lose_no_moment(World::new(seed));
+}
+
+fn lose_no_moment(mut world: World) {
     world.failures = 0.2;
     world.busy(40);
     world.failures = 0.0;
@@ -514,7 +518,7 @@ fn every_variant_is_caught() {
         ("ExpiresBeforeNextBase", |_| a_chain_remains_until_the_next_one_has_a_base()),
     ];
     let mut search = broken::Search::new("backup");
-    for (name, scenario) in variants {
+    for (name, scenario) in variants.into_iter().chain(packs::VARIANTS) {
         search.variant(name, None, 0..=0, |seed| {
             scenario(seed);
             Ok(())

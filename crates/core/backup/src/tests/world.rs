@@ -1,10 +1,11 @@
-//! One keyspace with its stream, its indexer and an unreliable store. The simulator adds Raft, and keyspaces with many ranges.
+//! One keyspace with its stream, its neighbours, its indexer and an unreliable store. The simulator adds Raft, and keyspaces with many ranges.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cluster_version::ClusterVersion;
 use keyspace::split::RangeId;
 use keyspace::{Caller, Command, Evaluated, Machine, Request, protected_revision};
 use mvcc::engine::mem::MemEngine;
@@ -45,12 +46,32 @@ impl Contents {
     }
 }
 
+enum Ended {
+    Stream(RangeId, Box<Finished>),
+    Pack(PackUploaded),
+}
+
+fn new_machine(seed: u64) -> Machine<MemEngine> {
+    let state = State::open(Arc::new(MemEngine::new())).unwrap();
+    let config = keyspace::Config { member_id: 1, limits: keyspace::Limits::default(), seed };
+    let mut machine = Machine::open(state, config);
+    machine.set_clock(Some(Duration::from_millis(ORIGIN_MS)));
+    machine
+}
+
+pub(super) fn name_of_neighbour(range: RangeId) -> String {
+    format!("other-{}", range.0)
+}
+
 pub(super) struct World {
     rng: Pcg64,
     now: Duration,
     origin_ms: u64,
     term: u64,
     pub(super) machine: Machine<MemEngine>,
+    /// Other keyspaces of the shard. Only [`World::steady`] writes them.
+    pub(super) neighbours: BTreeMap<RangeId, Machine<MemEngine>>,
+    pub(super) version: ClusterVersion,
     pub(super) limits: Limits,
     pub(super) retention: Duration,
     pub(super) epoch: u64,
@@ -59,13 +80,16 @@ pub(super) struct World {
     /// With commit-wait: by how much the clock that the stream sees is ahead of that of the writes.
     pub(super) clock_ahead_ms: Option<u64>,
     pub(super) streams: Streams,
-    coroutines: Vec<(Coroutine<Finished>, EffectResult)>,
+    coroutines: Vec<(Coroutine<Ended>, EffectResult)>,
     indexer: Indexer,
     pub(super) roster: Roster,
     pub(super) asks_to_leave: bool,
     pub(super) store: MemoryStore,
     /// The share of the requests and reports that fail.
     pub(super) failures: f64,
+    pub(super) loses_reports: bool,
+    /// The error of the indexer's last round.
+    pub(super) index_error: Option<BackupError>,
     /// The store refuses to create the objects whose names contain this text.
     pub(super) refused: Option<&'static str>,
     /// The store refuses to return the objects whose names contain this text.
@@ -96,18 +120,32 @@ impl World {
         )
     }
 
+    /// Like [`World::new`], but all changes go to packs if they can.
+    pub(super) fn with_packs(seed: u64) -> Self {
+        Self::with(seed, Limits { segments_of_interval: 0, ..Self::new(seed).limits })
+    }
+
+    /// Returns when their first bases are in the index.
+    pub(super) fn add_neighbours(&mut self, count: u64) {
+        for range in (100..100 + count).map(RangeId) {
+            self.neighbours.insert(range, new_machine(range.0));
+            self.roster.archives.insert(range.0, Some(ARCHIVE));
+            self.roster.last_range = range.0;
+        }
+        self.elect();
+        self.idle(5 + u32::try_from(count).unwrap() / 4);
+    }
+
     /// Returns when the first base is in the index.
     pub(super) fn with(seed: u64, limits: Limits) -> Self {
-        let state = State::open(Arc::new(MemEngine::new())).unwrap();
         let mut world = Self {
             rng: Pcg64::seed_from_u64(seed),
             now: Duration::ZERO,
             origin_ms: ORIGIN_MS,
             term: 0,
-            machine: Machine::open(
-                state,
-                keyspace::Config { member_id: 1, limits: keyspace::Limits::default(), seed },
-            ),
+            machine: new_machine(seed),
+            neighbours: BTreeMap::new(),
+            version: ClusterVersion::SECOND,
             limits,
             retention: Duration::from_secs(1 << 20),
             epoch: 1,
@@ -125,6 +163,8 @@ impl World {
             },
             store: MemoryStore::default(),
             failures: 0.0,
+            loses_reports: false,
+            index_error: None,
             refused: None,
             unreadable: None,
             late: Vec::new(),
@@ -133,7 +173,6 @@ impl World {
             by_revision: BTreeMap::new(),
             by_time: BTreeMap::new(),
         };
-        world.machine.set_clock(Some(Duration::from_millis(ORIGIN_MS)));
         world.elect();
         world.idle(5);
         world
@@ -151,9 +190,11 @@ impl World {
     /// The stream and the indexer lose all that they have in memory.
     pub(super) fn elect(&mut self) {
         self.term += 1;
-        self.machine.follow();
-        self.machine.skip(self.machine.applied().index + 1, self.term);
-        self.machine.lead(self.now, self.term).unwrap();
+        for machine in self.neighbours.values_mut().chain([&mut self.machine]) {
+            machine.follow();
+            machine.skip(machine.applied().index + 1, self.term);
+            machine.lead(self.now, self.term).unwrap();
+        }
         self.indexer = Indexer::new(
             ARCHIVE,
             Author { recovery_epoch: self.recovery_epoch, term: self.term, process: 1 },
@@ -173,7 +214,7 @@ impl World {
         self.reconcile_stream();
         assert_eq!(self.coroutines.len(), 1, "the new leader uploads");
         for request in forwarded {
-            self.execute(request);
+            self.execute(self.range, request);
         }
     }
 
@@ -186,7 +227,7 @@ impl World {
             max_backlog_bytes: 1 << 30,
         };
         let assignment = Assignment {
-            version: crate::ActiveVersion::default(),
+            version: ActiveVersion { version: self.version, since_ms: 0 },
             target: target.into(),
             keyspace: NAME.into(),
             epoch: self.epoch + self.recovery_epoch,
@@ -195,16 +236,20 @@ impl World {
             has_commit_wait: self.clock_ahead_ms.is_some(),
             description: Bytes::new(),
         };
+        for &range in self.neighbours.keys() {
+            let assignment =
+                Assignment { keyspace: name_of_neighbour(range), ..assignment.clone() };
+            self.streams.assign(self.now, range, self.term, Some(assignment));
+        }
         self.streams.assign(self.now, self.range, self.term, Some(assignment));
     }
 
-    fn execute(&mut self, request: Request) {
+    fn execute(&mut self, range: RangeId, request: Request) {
+        let machine = self.neighbours.get_mut(&range).unwrap_or(&mut self.machine);
         if let Evaluated::Propose { write_batch, .. } =
-            self.machine.evaluate(self.now, Command::new(Caller::Node, request))
+            machine.evaluate(self.now, Command::new(Caller::Node, request))
         {
-            self.machine
-                .apply(self.now, self.machine.applied().index + 1, self.term, &write_batch)
-                .unwrap();
+            machine.apply(self.now, machine.applied().index + 1, self.term, &write_batch).unwrap();
         }
     }
 
@@ -215,8 +260,8 @@ impl World {
         }));
     }
 
-    fn write(&mut self, request: Request) {
-        self.execute(request);
+    pub(super) fn write(&mut self, request: Request) {
+        self.execute(self.range, request);
         let view = self.machine.view();
         self.by_revision.insert(view.revision().0, Contents::of(&view));
         // Commit times are rounded up.
@@ -232,10 +277,13 @@ impl World {
             2 => Request::LeaseRevoke(pb::LeaseRevokeRequest { id }),
             3 => Request::RoleAdd(pb::AuthRoleAddRequest { name }),
             4 => Request::RoleDelete(pb::AuthRoleDeleteRequest { role: name }),
-            5 | 6 => Request::Compact(pb::CompactionRequest {
-                revision: self.machine.view().revision().0,
-                physical: false,
-            }),
+            // A compaction closes the open segment.
+            5 | 6 if self.limits.segments_of_interval > 0 || self.rng.random_bool(0.1) => {
+                Request::Compact(pb::CompactionRequest {
+                    revision: self.machine.view().revision().0,
+                    physical: false,
+                })
+            }
             7 => Request::DeleteRange(pb::DeleteRangeRequest {
                 key,
                 range_end: "key-5".into(),
@@ -264,8 +312,25 @@ impl World {
         }
     }
 
+    /// Each interval has one put in each keyspace.
+    pub(super) fn steady(&mut self, intervals: u32) {
+        for _ in 0..intervals {
+            let key = format!("key-{}", self.now.as_secs());
+            self.put(&key);
+            for range in Vec::from_iter(self.neighbours.keys().copied()) {
+                let put = pb::PutRequest { key: key.clone().into(), ..Default::default() };
+                self.execute(range, Request::Put(put));
+            }
+            self.idle(1);
+        }
+    }
+
     pub(super) fn idle(&mut self, intervals: u32) {
-        for _ in 0..intervals * TICKS {
+        self.ticks(intervals * TICKS);
+    }
+
+    pub(super) fn ticks(&mut self, count: u32) {
+        for _ in 0..count {
             self.tick();
         }
     }
@@ -296,13 +361,19 @@ impl World {
         // A coroutine that needs more steps overlaps with the next requests.
         for _ in 0..8 {
             self.reconcile_stream();
+            for (_, coroutine) in self.streams.begin_packs(self.now) {
+                self.coroutines.push((coroutine.map(Ended::Pack), EffectResult::Continue));
+            }
             for (mut coroutine, result) in std::mem::take(&mut self.coroutines) {
                 if coroutine.is_cancelled() {
                     continue;
                 }
                 match coroutine.resume(result) {
-                    CoroutineStep::Done(finished) => {
-                        self.streams.finish(self.now, self.range, finished)
+                    CoroutineStep::Done(Ended::Stream(range, finished)) => {
+                        self.streams.finish(self.now, range, *finished)
+                    }
+                    CoroutineStep::Done(Ended::Pack(uploaded)) => {
+                        self.streams.finish_pack(self.now, uploaded)
                     }
                     CoroutineStep::Needs(effect) => {
                         let result = self.effect(effect);
@@ -322,15 +393,17 @@ impl World {
                 time_ms: self.time_ms() + self.clock_ahead_ms.unwrap_or(0),
                 earliest_ms: Some(self.time_ms()),
                 is_quiet: true,
-                state: Some(self.machine.state().reader()),
+                state: Some(self.neighbours.get(&range).unwrap_or(&self.machine).state().reader()),
             };
             for action in self.streams.reconcile(self.now, range, &leader).unwrap() {
                 match action {
                     Action::Propose(request) => match &mut self.waiting {
                         Some(waiting) => waiting.push(Request::Protect(request)),
-                        None => self.execute(Request::Protect(request)),
+                        None => self.execute(range, Request::Protect(request)),
                     },
                     Action::Run(.., coroutine) => {
+                        let coroutine =
+                            coroutine.map(move |done| Ended::Stream(range, done.into()));
                         self.coroutines.push((coroutine, EffectResult::Continue))
                     }
                     Action::Leave(_) => self.asks_to_leave = true,
@@ -343,7 +416,7 @@ impl World {
     fn index(&mut self) {
         let mut reports: Vec<_> = self.streams.take_reports().collect();
         self.sent.extend(reports.clone());
-        reports.retain(|_| !self.rng.random_bool(self.failures));
+        reports.retain(|_| !self.rng.random_bool(self.failures) && !self.loses_reports);
         self.run_round(reports);
     }
 
@@ -369,11 +442,20 @@ impl World {
         let (indexer, result) = coroutine.run(|effect| self.effect(effect));
         self.indexer = indexer;
         self.asks_to_leave |= result == Err(BackupError::SharedArchive);
+        self.index_error = result.err();
     }
 
     pub(super) fn resolve(&mut self, moment: Moment) -> Result<Resolved, BackupError> {
+        self.resolve_in(NAME.to_owned(), moment)
+    }
+
+    pub(super) fn resolve_in(
+        &mut self,
+        name: String,
+        moment: Moment,
+    ) -> Result<Resolved, BackupError> {
         self.store.run(async move |io| {
-            Archive::open(&io, ARCHIVE).await?.resolve(&io, NAME, moment, None).await
+            Archive::open(&io, ARCHIVE).await?.resolve(&io, &name, moment, None).await
         })
     }
 

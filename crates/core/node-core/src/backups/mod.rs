@@ -16,7 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backup::{Action, ArchiveId, Author, Leader, Report, Status, Streams};
-use catalog::{BackupAction, BackupChange, BackupSettings, Coverage, SYSTEM_RANGE};
+use catalog::{BackupAction, BackupChange, BackupSettings, Catalog as _, Coverage, SYSTEM_RANGE};
+use cluster_version::ClusterVersion;
 use control::Problem;
 use keyspace::{Error, Request};
 use multiraft::RangeId;
@@ -38,6 +39,8 @@ const STREAMS_AT_ONCE: usize = 64;
 /// The backups of one shard.
 pub(super) struct Backups<E: Engine> {
     catalog: catalog::Backups,
+    /// The active cluster version when the targets were read. Assignments depend on it.
+    version: ClusterVersion,
     /// The ranges whose leader or records have changed since their stream was assigned.
     changed: BTreeSet<RangeId>,
     /// The names of the led keyspaces whose constraints prevent a backup.
@@ -51,6 +54,7 @@ impl<E: Engine> Backups<E> {
     pub(super) fn new(config: &CoreConfig) -> Self {
         Self {
             catalog: catalog::Backups::default(),
+            version: ClusterVersion::FIRST,
             changed: BTreeSet::new(),
             constrained: BTreeMap::new(),
             streams: Streams::new(config.machine.seed, config.settings.backup),
@@ -79,8 +83,10 @@ impl<E: Engine> Backups<E> {
         is_replaced: bool,
         led: &BTreeSet<RangeId>,
     ) -> Result<(), Error> {
+        let version = catalog.version_record()?.active();
+        let is_finalized = std::mem::replace(&mut self.version, version) != version;
         if BackupSettings::of(catalog)? != self.catalog.settings
-            || (is_replaced && self.catalog.settings.version > 0)
+            || ((is_replaced || is_finalized) && self.catalog.settings.version > 0)
         {
             self.catalog = catalog::Backups::of(catalog)?;
             self.changed.extend(led);
@@ -104,7 +110,7 @@ impl<E: Engine> Backups<E> {
 }
 
 impl<E: Engine> Shard<E> {
-    /// Reconciles the streams that are due. The core calls this in each turn.
+    /// Reconciles the streams and uploads the packs that are due. The core calls this in each turn.
     pub(super) fn run_backups(&mut self, now: Duration) -> Result<(), Fatal> {
         for _ in 0..STREAMS_AT_ONCE {
             let Some(range) = self.backups.changed.pop_first() else { break };
@@ -113,6 +119,15 @@ impl<E: Engine> Shard<E> {
         for _ in 0..STREAMS_AT_ONCE {
             let Some(range) = self.backups.streams.take_due(now) else { break };
             self.reconcile_stream(now, range)?;
+        }
+        for (target, coroutine) in self.backups.streams.begin_packs(now) {
+            let coroutine = coroutine.map(|uploaded| -> Then<E> {
+                Box::new(move |core, now| {
+                    core.backups.streams.finish_pack(now, uploaded);
+                    Ok(())
+                })
+            });
+            self.start_coroutine(TaskKind::Urgent, Arc::new(target.location.clone()), coroutine);
         }
         Ok(())
     }

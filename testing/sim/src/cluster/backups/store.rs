@@ -95,6 +95,7 @@ impl Cluster {
 
     fn object_created(&mut self, url: &str, name: String) -> Result<(), Finding> {
         self.trace.story(self.now, format_args!("{url} creates {name}"));
+        self.tally.add("backup: pack", name.contains("/packs/").into());
         let Some(Ok(chain)) = name.split('/').nth(3).map(str::parse::<ChainId>) else {
             return Ok(());
         };
@@ -118,6 +119,8 @@ impl Cluster {
             }
         } else if name.contains("-summary-") {
             self.tally.count("backup: summary");
+        } else if name.contains("-copied-") {
+            self.tally.count("backup: pieces copied");
         } else if !name.contains("-part-") {
             self.tally.count("backup: segment");
         }
