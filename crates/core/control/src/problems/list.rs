@@ -69,7 +69,7 @@ kinds! {
     JobPaused = "job_paused",
     /// A data range holds up the writes or the watches of this node.
     StalledRange = "stalled_range",
-    /// The disk of this node is full or almost, or refuses some keyspaces.
+    /// The disk of this node is full or almost, refuses some keyspaces, or cannot be measured.
     FullDisk = "full_disk",
     /// A keyspace that this node leads deletes more than the disk has free space for, so the deletion fails or a lease expires late.
     RefusedDeletion = "refused_deletion",

@@ -52,7 +52,7 @@ pub(crate) struct Problems {
     is_searching: bool,
     /// The last report of each shard.
     of_shards: BTreeMap<usize, Vec<Problem>>,
-    /// The problems that the driver has found, for those kinds that shards also report.
+    /// The problems that the driver has found, for those kinds that the core also reports.
     of_driver: BTreeMap<ProblemKind, Vec<Problem>>,
     /// The keyspaces with the alarm `CORRUPT`, according to the last search.
     corrupt: Vec<Problem>,
@@ -67,7 +67,7 @@ impl Problems {
     }
 
     pub(crate) fn set_of_driver(&mut self, now_s: u64, kind: ProblemKind, found: Vec<Problem>) {
-        if RANGE_KINDS.contains(&kind) {
+        if RANGE_KINDS.contains(&kind) || kind == ProblemKind::FullDisk {
             self.of_driver.insert(kind, found);
         } else {
             self.list.set(now_s, kind, found);
@@ -97,6 +97,8 @@ impl Problems {
         let Some(own) = view.nodes.get(view.id) else { return };
         let of_clock =
             skew.map(|skew| clock_problem(own, skew)).or_else(|| bound_problem(view, own));
+        let mut of_disk = self.of_driver.get(&ProblemKind::FullDisk).cloned().unwrap_or_default();
+        of_disk.extend(full_disk_problem(context, own));
         let of_node = [
             (ProblemKind::LostData, lost_data),
             (ProblemKind::WrongAddress, wrong_address),
@@ -104,7 +106,7 @@ impl Problems {
                 ProblemKind::StalledCoreThread,
                 stalled_shards.keys().map(|&shard| stalled_shard_problem(own, shard)).collect(),
             ),
-            (ProblemKind::FullDisk, Vec::from_iter(full_disk_problem(context, own))),
+            (ProblemKind::FullDisk, of_disk),
             (ProblemKind::SlowDisk, Vec::from_iter(slow_disk_problem(view, own))),
             (ProblemKind::BrokenLink, link_problems(context, own)),
             (ProblemKind::WrongClock, Vec::from_iter(of_clock)),

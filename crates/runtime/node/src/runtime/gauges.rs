@@ -1,12 +1,13 @@
 //! What the thread of the first shard measures and publishes for the whole node.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use mvcc::engine::Engine as _;
 use node_core::{
-    DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FirstShard, FullDisk, MemberStatus, NodeInput, Shard,
+    DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FirstShard, FullDisk, MemberStatus, NodeInput, Problem,
+    ProblemKind, Shard,
 };
 use proto::quorate::v1::NodeClock;
 use vfs::{Disk as _, RealDisk};
@@ -137,7 +138,9 @@ impl Gauges {
         size.file.set(signed(engine.disk_bytes()));
         size.in_use.set(signed(in_use));
         size.total.set(signed(total));
-        let found = self.disk_space();
+        let (found, unknown) = self.disk_space();
+        let problems = Vec::from_iter(unknown.map(|error| self.unknown_space(&error)));
+        shard.step(now, NodeInput::Problems(ProblemKind::FullDisk, problems).into())?;
         size.disk_free.set(signed(found.state_bytes.min(found.log_bytes)));
         shard.step(now, NodeInput::DiskSpace(found).into())?;
         let left =
@@ -151,16 +154,36 @@ impl Gauges {
         Fatal::State(format!("{}: {corruption}. {WHAT_TO_DO}", self.state_dir.display()))
     }
 
-    fn disk_space(&self) -> DiskSpace {
-        DiskSpace {
-            log_bytes: RealDisk.free_bytes(&self.log_dir).unwrap_or(u64::MAX),
+    /// Also returns the error for a disk that cannot be measured. Its space counts as unlimited, so writes go on until one fails.
+    fn disk_space(&self) -> (DiskSpace, Option<String>) {
+        let mut unknown = None;
+        let mut or_unlimited = |dir: &Path, measured: Result<u64, String>| {
+            measured.unwrap_or_else(|error| {
+                unknown = Some(format!("{}: {error}", dir.display()));
+                u64::MAX
+            })
+        };
+        let log = RealDisk.free_bytes(&self.log_dir).map_err(|error| error.to_string());
+        let state = self.shared.engine.free_space_bytes().map_err(|error| error.to_string());
+        let found = DiskSpace {
+            log_bytes: or_unlimited(&self.log_dir, log),
             log_live_bytes: self.shared.metrics.queues.log_live_bytes.get().unsigned_abs(),
-            state_bytes: self.shared.engine.free_space_bytes().unwrap_or(u64::MAX),
+            state_bytes: or_unlimited(&self.state_dir, state),
             capacity_bytes: rustix::fs::statvfs(&self.state_dir)
                 .ok()
                 .filter(|stat| stat.f_blocks > 0)
                 .map(|stat| stat.f_blocks.saturating_mul(stat.f_frsize)),
-        }
+        };
+        (found, unknown)
+    }
+
+    fn unknown_space(&self, error: &str) -> Problem {
+        let nodes = self.shared.nodes.load();
+        let own = nodes.iter().find(|node| node.id == self.shared.node.0);
+        let name = own.map(placement::Node::label).unwrap_or_default();
+        let text = format!("node {name} cannot measure its free disk space: {error}");
+        let remedy = "check that the directory exists and is still mounted. If its files are lost, replace the node";
+        Problem::new(ProblemKind::FullDisk, &format!("{name}/unknown"), text, remedy)
     }
 
     /// Logs that a disk became full, or has free space again.
@@ -173,7 +196,7 @@ impl Gauges {
         if before.map(FullDisk::is_own) == after.map(FullDisk::is_own) {
             return;
         }
-        let found = self.disk_space();
+        let (found, _) = self.disk_space();
         let (dir, free_bytes) = match after.or(before) {
             Some(FullDisk::Log) => (&self.log_dir, found.log_bytes),
             _ => (&self.state_dir, found.state_bytes),

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use e2e::advice::Advice;
 use e2e::cluster::Cluster;
 use e2e::disk::SmallDisk;
 use e2e::random::Rng;
@@ -716,4 +717,15 @@ fn the_small_disk_fills_up_and_is_unmounted() {
         panic!("like a test that fails");
     }));
     assert!(panicked.is_err() && !mounted(&at), "still mounted: {at}");
+}
+
+#[test]
+#[ignore = "ci: starts a server"]
+fn a_directory_that_disappears_under_its_node_is_a_problem() -> Result<()> {
+    let cluster = Cluster::start(&quorate()?, 1)?;
+    let log = cluster.servers[0].settings.data_dir.join("log");
+    std::fs::rename(&log, cluster.file("moved"))?;
+    let problem = Advice::wait(&cluster.endpoints(), "full_disk", "cannot measure")?;
+    std::fs::rename(cluster.file("moved"), &log)?;
+    problem.wait_for_end()
 }
