@@ -24,7 +24,7 @@
 //! - [`proxy`]: the TCP proxy, which delays, holds or discards bytes.
 //! - [`relay`]: uses it to lose the responses to clients, or to lock the clients out.
 //! - [`pods`]: runs the pods of the Helm chart without Kubernetes.
-//! - [`seaweed`]: a real S3 server.
+//! - [`seaweed`], [`provider`]: a real S3 server, and a bucket in memory with the latency and the errors of a cloud.
 //! - [`tools`], [`ports`], [`random`]: programs, free ports, random numbers.
 //!
 //! Every wait has a timeout. Caveat: a port is checked before a server uses it. If another program takes it in the
@@ -47,6 +47,7 @@ pub mod lives;
 pub mod namespaces;
 pub mod network;
 pub mod pods;
+pub mod provider;
 pub mod proxy;
 pub mod random;
 pub mod relay;

@@ -1,4 +1,4 @@
-//! What happens to the machines of a site: their disks, addresses and clocks.
+//! What happens to the machines of a site: their disks, addresses and clocks, and their object store.
 
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -6,14 +6,15 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use backup::ChainId;
 
 use super::site::Site;
 use crate::blackbox::host::Helpers;
 use crate::cluster::{Cluster, own_hosts};
 use crate::follow::{KEYSPACE, eventually, fails};
 use crate::ports;
-use crate::server::Server;
-use crate::shell::output;
+use crate::server::{Server, wait_for};
+use crate::shell::{TIMEOUT, output};
 use crate::tools::quorate;
 
 /// How far a wrong clock is ahead, and for how long. The first is above the retention of backups.
@@ -118,7 +119,7 @@ impl Site {
         for name in ["default"].into_iter().chain(has_keyspace.then_some(KEYSPACE)) {
             eventually("N3: a new timeline, and no backup", || {
                 let shown = at_copy(&format!("keyspace show {name}"))?;
-                ensure!(shown.contains(": copy at") && !shown.contains("file://"), "{shown}");
+                ensure!(shown.contains(": copy at") && !shown.contains("s3://"), "{shown}");
                 Ok(())
             })?;
         }
@@ -139,7 +140,7 @@ impl Site {
         node.wipe()?;
         std::fs::rename(old, &settings.data_dir)?;
         node.restart()?;
-        node.wait_exit(crate::shell::TIMEOUT)?;
+        node.wait_exit(TIMEOUT)?;
         self.wait_for_problem("node m1 has returned with an older state")?;
         eventually("N2: no other node can stop", || {
             fails(
@@ -199,27 +200,44 @@ impl Site {
         self.wait_for_backup()?;
         // The first check comes soon after a start.
         self.side.kill()?;
-        let pattern = format!("*{}*/{KEYSPACE}/*/data/*", self.archive);
-        let mut find = Command::new("find");
-        let names = output(find.arg(self.side.cluster.file("store")).args([
-            "-type",
-            "f",
-            "-path",
-            &pattern,
-            "-printf",
-            "%T@ %p\\n",
-        ]))?;
-        let newest = names
-            .lines()
-            .filter(|line| line.rsplit('/').next().is_some_and(|name| !name.contains('-')))
-            .max()
-            .and_then(|line| line.split_once(' '));
-        std::fs::write(newest.with_context(|| format!("no segment among {names:?}"))?.1, "")?;
+        let chains = format!("{}/keyspaces/{KEYSPACE}/", self.archive);
+        let mut bucket = self.provider.bucket();
+        let is_segment = |key: &str| {
+            key.starts_with(&chains)
+                && key.split_once("/data/").is_some_and(|(_, name)| !name.contains('-'))
+        };
+        let segments = bucket.objects.iter_mut().filter(|(key, _)| is_segment(key));
+        let newest = segments.max_by_key(|(key, _)| {
+            let chain = key.split('/').nth(3).and_then(|id| id.parse::<ChainId>().ok());
+            (chain, (*key).clone())
+        });
+        newest.context("no segment")?.1.clear();
+        drop(bucket);
         self.start_again()?;
+        eventually("a readable backup", || self.export(number))
+    }
+
+    fn export(&self, number: usize) -> Result<String> {
         let file = self.side.cluster.file(&format!("export{number}"));
-        eventually("a readable backup", || {
-            self.administer(&format!("backup export {KEYSPACE} {}", file.display()))
-        })
+        self.administer(&format!("backup export {KEYSPACE} {}", file.display()))
+    }
+
+    /// B10: The store takes all uploads, but returns no full backup for a while. `status` must say so, because a restore fails.
+    pub(super) fn refuse_reads(&mut self, number: usize) -> Result<String> {
+        self.side.kill()?;
+        self.provider.bucket().archived = Some("/bases/");
+        self.start_again()?;
+        fails(self.export(number), "")?;
+        let is_reported =
+            || Some(self.status()).filter(|text| text.contains("cannot be read back"));
+        let status = wait_for(
+            "rule 4: a problem for a backup that cannot be restored",
+            3 * TIMEOUT,
+            is_reported,
+        )
+        .with_context(|| self.status())?;
+        self.provider.bucket().archived = None;
+        self.export(number).map(|_| status)
     }
 
     /// L7: The clocks of all nodes are far ahead for a while.

@@ -186,6 +186,7 @@ impl Life {
             }
             LifeStep::Lose(_) => site.side.kill().map(|()| String::new()),
             LifeStep::EmptyObject(_) => site.empty_object(number),
+            LifeStep::RefuseReads(_) => site.refuse_reads(number),
             LifeStep::RollBackAll(_) => {
                 let (revision, printed) = site.roll_back_all()?;
                 self.acknowledge(revision, "a write that the disks have lost").map(|()| printed)

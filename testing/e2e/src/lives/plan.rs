@@ -72,6 +72,8 @@ pub enum LifeStep {
     RollBackAll(usize),
     /// Empties the newest object of the keyspace's backup.
     EmptyObject(usize),
+    /// Lets the store refuse to return the full backups for a while.
+    RefuseReads(usize),
 }
 
 impl LifeStep {
@@ -84,7 +86,7 @@ impl LifeStep {
             Restore(at) | Lose(at) | Rebuild(at) | Follow(at, _) | Promote(at) | Force(at) => at,
             Rewind(at, _) | Undelete(at) | ChangeKey(at) | Return(at) => at,
             Move(at) | CopyDisks(at) | RollBack(at) | StepClocks(at) => at,
-            RebuildInPlace(at) | RollBackAll(at) | EmptyObject(at) => at,
+            RebuildInPlace(at) | RollBackAll(at) | EmptyObject(at) | RefuseReads(at) => at,
         }
     }
 
@@ -184,7 +186,10 @@ impl Model {
             | (LifeStep::Delete(_), Role::Primary | Role::Frozen) => true,
             // A split waits for all nodes of its range.
             (
-                LifeStep::Split(_) | LifeStep::RollBackAll(_) | LifeStep::EmptyObject(_),
+                LifeStep::Split(_)
+                | LifeStep::RollBackAll(_)
+                | LifeStep::EmptyObject(_)
+                | LifeStep::RefuseReads(_),
                 Role::Primary,
             ) => !matches!(site.nodes, Nodes::Lagging(_)),
             (LifeStep::Rewind(_, form), Role::Primary) => {
@@ -227,7 +232,7 @@ impl Model {
             | LifeStep::Undelete(_)
             | LifeStep::ChangeKey(_) => {}
             LifeStep::Move(_) | LifeStep::CopyDisks(_) | LifeStep::RollBack(_) => {}
-            LifeStep::RollBackAll(_) | LifeStep::EmptyObject(_) => {}
+            LifeStep::RollBackAll(_) | LifeStep::EmptyObject(_) | LifeStep::RefuseReads(_) => {}
             LifeStep::StepClocks(_) => self.had_wrong_clock = true,
             LifeStep::Return(_) => nodes = Nodes::Three,
             LifeStep::Rewind(..) => keyspace.source = None,
@@ -310,6 +315,7 @@ pub fn draw(seed: u64) -> Vec<LifeStep> {
                 StepClocks(at),
                 RollBackAll(at),
                 EmptyObject(at),
+                RefuseReads(at),
             ])
         } else if rng.one_in(4) {
             rng.choose(&[CreateOther(at), Delete(at), Split(at), Lag(at), Lag(at), Lose(at)])

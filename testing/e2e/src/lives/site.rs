@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use super::Form;
 use crate::certificates::Files;
-use crate::follow::{Connection, KEYSPACE, Side, eventually};
+use crate::follow::{Connection, KEYSPACE, Side, eventually, fails};
+use crate::provider::Provider;
 use crate::server::Server;
 use crate::shell::{json, output};
 use crate::tools::Version;
@@ -20,7 +21,8 @@ const EMPTY_FOR: Duration = Duration::from_secs(6);
 pub(super) struct Site {
     pub(super) side: Side,
     user: Option<&'static str>,
-    /// The number of the key for its backup.
+    /// The store of its backup, and the number of the key.
+    pub(super) provider: Provider,
     pub(super) key: usize,
     /// The id of its newest archive. Each key has another one.
     pub(super) archive: String,
@@ -63,10 +65,10 @@ impl Site {
 
     fn with_backup(side: Side, files: Option<&Arc<Files>>, lost: Option<Site>) -> Result<Self> {
         std::fs::write(side.cluster.file("password"), "root\n")?;
-        std::fs::create_dir(side.cluster.file("store"))?;
         let mut site = Self {
             side,
             user: files.map(|_| "root"),
+            provider: Provider::start()?,
             key: 0,
             archive: String::new(),
             _predecessor: lost.map(Box::new),
@@ -83,6 +85,7 @@ impl Site {
         Ok(Self {
             side,
             user: files.map(|_| "root"),
+            provider: Provider::start()?,
             key: 0,
             archive: String::new(),
             _predecessor: None,
@@ -105,7 +108,7 @@ impl Site {
 
     pub(super) fn store(&self) -> String {
         let directory = self.side.cluster.directory().display();
-        format!("file://{directory}/store --encryption-key={directory}/key{}", self.key)
+        format!("{} --encryption-key={directory}/key{}", self.provider.arguments(), self.key)
     }
 
     fn with_login(&self, line: &str) -> String {
@@ -200,8 +203,10 @@ impl Site {
         self.administer(&line)
     }
 
-    /// Stops the first node, and waits until the others have noticed that.
+    /// Stops the first node as soon as the cluster permits that, and waits until the others have noticed it. The writes after the step
+    /// try that promise.
     pub(super) fn lag(&mut self) -> Result<String> {
+        eventually("a node that can stop", || self.administer("node can-stop m1"))?;
         self.side.cluster.servers[0].terminate()?;
         eventually("a node that is down", || {
             let list = json(self.administer("node list -w json"))?;
@@ -209,6 +214,7 @@ impl Site {
                 list["nodes"][0]["health"].as_str().is_some_and(|health| health != "up"),
                 "{list}"
             );
+            fails(self.administer("node can-stop m2"), "cannot stop")?;
             self.administer("put lag 1")
         })
     }

@@ -4,8 +4,8 @@ use anyhow::{Context, Result, ensure};
 use e2e::follow::{Connection, FROZEN, Migration, Side, eventually, fails, variable};
 use e2e::lives::LifeStep::{
     ChangeKey, CopyDisks, Create, CreateOther, Delete, EmptyObject, Follow, Force, Lag, Lose, Move,
-    Promote, Rebuild, RebuildInPlace, Recover, Restore, Rewind, RollBack, RollBackAll, Split,
-    StepClocks, Undelete,
+    Promote, Rebuild, RebuildInPlace, Recover, RefuseReads, Restore, Rewind, RollBack, RollBackAll,
+    Split, StepClocks, Undelete,
 };
 use e2e::lives::{ETCD, Form, draw, live};
 use e2e::shell::json;
@@ -134,6 +134,12 @@ fn a_cluster_whose_disks_have_all_gone_back_repeats_no_token() -> Result<()> {
 #[ignore = "night: starts several clusters"]
 fn an_emptied_object_is_replaced() -> Result<()> {
     live(&[Create(0), EmptyObject(0), Lose(0), Rebuild(0)], false)
+}
+
+#[test]
+#[ignore = "night: waits for two checks of a backup"]
+fn a_store_that_refuses_reads_is_a_problem() -> Result<()> {
+    live(&[Create(0), RefuseReads(0)], false)
 }
 
 #[test]
