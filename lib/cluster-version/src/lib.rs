@@ -37,7 +37,10 @@ const CHANGES: &[(ClusterVersion, &str)] = &[
     ),
     (ClusterVersion::SECOND, "a backup names the former source of its keyspace"),
     (ClusterVersion::SECOND, "a copy or a restore shows why its last attempt has failed"),
-    (ClusterVersion::SECOND, "the backups of many keyspaces share objects for their newest changes"),
+    (
+        ClusterVersion::SECOND,
+        "the backups of many keyspaces share objects for their newest changes",
+    ),
 ];
 
 /// The range of this release. It must include the newest version of the previous release.

@@ -20,6 +20,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(150);
 /// After this many checks in a row without a result, the chain counts as unreadable.
 const FAILURES_MIN: u32 = 2;
 
+/// A check that is due for this long without beginning leaves the chain unproven.
+const OVERDUE_AFTER: Duration = Duration::from_secs(3600);
+
 /// What the checks have shown about one chain under this leader.
 #[derive(Default)]
 pub(crate) struct Evidence {
@@ -38,6 +41,15 @@ impl Evidence {
     pub(crate) fn fail(&mut self, error: &BackupError) {
         self.failures = self.failures.saturating_add(1);
         self.error = error.to_string();
+    }
+
+    /// Records that a check could not begin, although it is due for this time.
+    pub(crate) fn postpone(&mut self, late: Duration) {
+        if late >= OVERDUE_AFTER && self.failures < FAILURES_MIN {
+            self.failures = FAILURES_MIN;
+            "other uploads have left no time for a check for an hour: raise --limit backup_uploads"
+                .clone_into(&mut self.error);
+        }
     }
 
     /// Why the chain cannot be read back, if that keeps failing.

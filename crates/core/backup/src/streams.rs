@@ -147,10 +147,9 @@ impl Streams {
         let mut actions = entry.stream.reconcile(now, leader, slots.as_deref_mut())?;
         if let Some((wanted, slots)) = entry.stream.assignment.as_ref().zip(slots)
             && actions.is_empty()
-            && now
-                >= entry.checked_at
-                    + entry.stream.evidence.pause(range.0, streams, wanted.target.retention)
-            && let Some(check) = entry.stream.check(leader.time_ms, slots)
+            && let pause = entry.stream.evidence.pause(range.0, streams, wanted.target.retention)
+            && let Some(late) = now.checked_sub(entry.checked_at + pause)
+            && let Some(check) = entry.stream.check(leader.time_ms, late, slots)
         {
             entry.checked_at = now;
             actions.push(check);

@@ -1,6 +1,7 @@
 //! Walks from a base to a moment, over as few summaries and segments as possible.
 
 use bytes::Bytes;
+use cluster_version::ClusterVersion;
 use keyspace::split::history::Cut;
 use prost::Message;
 
@@ -52,6 +53,12 @@ impl RestorePoint {
         u64::from_be_bytes(
             *hash(&moment.encode_to_vec()).first_chunk().expect("a hash has 32 bytes"),
         )
+    }
+
+    /// The cluster version that the nodes need to read this state.
+    #[must_use]
+    pub fn version(&self) -> ClusterVersion {
+        if self.open.is_some() { ClusterVersion::SECOND } else { ClusterVersion::FIRST }
     }
 
     /// Whether both states are in one chain.

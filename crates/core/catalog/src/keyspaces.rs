@@ -592,6 +592,7 @@ fn create(
     if change.load.is_some() || bump != Some(0) {
         let wanted = change.load.unwrap_or_default();
         if let Some(source) = &wanted.backup {
+            editor.txn.version_record()?.require(source.point.version())?;
             crate::backups::keyspace_restored(editor.txn, &mut keyspace, source)?;
         }
         let has_source = change.follow.is_some();

@@ -1,5 +1,7 @@
 //! Begins the [presence checks](crate::presence) of a stream, and judges their results.
 
+use std::time::Duration;
+
 use super::{Action, Leader, Purpose, SEGMENT_ATTEMPTS, Stream, Work};
 use crate::names::Directory;
 use crate::progress::Progress;
@@ -7,14 +9,21 @@ use crate::slots::TargetSlots;
 use crate::{BackupError, Coroutine, presence};
 
 impl Stream {
-    /// Begins to [check](presence) the objects of the chain, if the background lane is free. The range need not wake for that.
-    pub(crate) fn check(&mut self, time_ms: u64, slots: &mut TargetSlots) -> Option<Action> {
+    /// Begins to [check](presence) the objects of the chain, if the background lane is free. The range need not wake for that. The check
+    /// is due for the time `late`.
+    pub(crate) fn check(
+        &mut self,
+        time_ms: u64,
+        late: Duration,
+        slots: &mut TargetSlots,
+    ) -> Option<Action> {
         let Progress { chain, base, segments, .. } = self.progress;
         let (wanted, base) = self.assignment.clone().zip(base)?;
         if !self.has_wanted_chain()
             || self.uses_background()
             || !slots.background.acquire(self.range)
         {
+            self.evidence.postpone(late);
             return None;
         }
         let directory = Directory::new(wanted.target.archive, &wanted.keyspace, chain);

@@ -445,6 +445,21 @@ fn a_backup_that_the_store_does_not_return_is_reported_until_it_does() {
 }
 
 #[test]
+fn a_check_that_never_begins_is_reported() {
+    let mut world = World::new(1);
+    world.hangs = Some("/bases/");
+    world.add_neighbours(1);
+    let status = |world: &World| world.streams.status(RANGE, world.time_ms()).unwrap();
+    world.idle(3000);
+    assert_eq!(status(&world).unreadable, None);
+    world.idle(1000);
+    assert!(status(&world).unreadable.is_some_and(|error| error.contains("no time for a check")));
+    world.hangs = None;
+    world.idle(30);
+    assert_eq!(status(&world).unreadable, None);
+}
+
+#[test]
 fn an_idle_keyspace_notices_that_its_disks_have_gone_back() {
     let mut later = World::with(3, Limits::default());
     later.put("lost");

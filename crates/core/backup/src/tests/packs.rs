@@ -127,7 +127,7 @@ fn a_restore_point_keeps_its_state_while_its_packs_are_deleted() {
     steady(&mut world, 3);
     let point = world.resolve(Moment::Newest).unwrap().point;
     let expected = Ok(Contents::of(&world.machine.view()));
-    assert!(point.open.is_some());
+    assert_eq!(point.version(), ClusterVersion::SECOND);
     world.write(grant(2));
     for _ in 0..120 {
         world.steady(1);

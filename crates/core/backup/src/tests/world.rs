@@ -94,6 +94,9 @@ pub(super) struct World {
     pub(super) refused: Option<&'static str>,
     /// The store refuses to return the objects whose names contain this text.
     pub(super) unreadable: Option<&'static str>,
+    /// The store does not answer the creation of the objects whose names contain this text, and these coroutines wait.
+    pub(super) hangs: Option<&'static str>,
+    hanging: Vec<(Coroutine<Ended>, Effect)>,
     /// Failed requests that take effect later.
     late: Vec<StoreRequest>,
     /// During a transfer of the leadership: the requests that wait for the next leader.
@@ -167,6 +170,8 @@ impl World {
             index_error: None,
             refused: None,
             unreadable: None,
+            hangs: None,
+            hanging: Vec::new(),
             late: Vec::new(),
             waiting: None,
             sent: Vec::new(),
@@ -353,10 +358,24 @@ impl World {
         EffectResult::Store(Err(StoreError::Failed("down".into())))
     }
 
+    fn begin(&mut self, coroutine: Coroutine<Ended>, effect: Effect) {
+        if let Effect::Store(StoreRequest::Create(name, _)) = &effect
+            && self.hangs.is_some_and(|text| name.contains(text))
+        {
+            self.hanging.push((coroutine, effect));
+        } else {
+            let result = self.effect(effect);
+            self.coroutines.push((coroutine, result));
+        }
+    }
+
     fn tick(&mut self) {
         self.now += TICK;
         for request in std::mem::take(&mut self.late) {
             let _any = self.store.execute(request);
+        }
+        for (coroutine, effect) in std::mem::take(&mut self.hanging) {
+            self.begin(coroutine, effect);
         }
         // A coroutine that needs more steps overlaps with the next requests.
         for _ in 0..8 {
@@ -375,10 +394,7 @@ impl World {
                     CoroutineStep::Done(Ended::Pack(uploaded)) => {
                         self.streams.finish_pack(self.now, uploaded)
                     }
-                    CoroutineStep::Needs(effect) => {
-                        let result = self.effect(effect);
-                        self.coroutines.push((coroutine, result));
-                    }
+                    CoroutineStep::Needs(effect) => self.begin(coroutine, effect),
                 }
             }
         }
