@@ -10,8 +10,8 @@ use proto::quorate::v1::KeyspaceCreateRequest;
 
 use crate::format::{Changes, Description, Head, Position, Role};
 use crate::index::Index;
-use crate::names::{self, Directory, PackId, Packs, is_of_development_build};
-use crate::packs::{self, OpenSegment, Pack};
+use crate::names::{self, Directory, is_of_development_build};
+use crate::packs::{self, OpenSegment, Unindexed};
 use crate::walk::Walk;
 use crate::{ArchiveId, BackupError, BaseName, ChainId, Io, RestorePoint, expiry};
 
@@ -80,42 +80,6 @@ pub struct Archive {
     /// The latest chain of each range in the index.
     latest: BTreeMap<u64, ChainId>,
     unindexed: Unindexed,
-}
-
-/// What the packs say that the index does not cover yet.
-#[derive(Clone, Default)]
-struct Unindexed {
-    open: BTreeMap<ChainId, OpenSegment>,
-    /// The error of a corrupt one. It may have had the newest changes of any keyspace.
-    corruption: Option<BackupError>,
-}
-
-impl Unindexed {
-    #[cfg_attr(feature = "broken", broken::variants)]
-    async fn read(io: &Io, archive: ArchiveId, index: &Index) -> Result<Self, BackupError> {
-        let mut found = Self::default();
-        // broken ReadsOnlyIndexedPacks: return Ok(found);
-        let mut names = Vec::new();
-        let add = |name: &str| {
-            if PackId::of(name).is_some_and(|id| !index.packs().contains(id)) {
-                names.push(name.to_owned());
-            }
-        };
-        io.list_all_filled(Packs::new(archive).path(), None, add).await?;
-        for name in names {
-            match Pack::tips(io, name).await {
-                Err(error) if error.is_corruption() => found.corruption = Some(error),
-                tips => {
-                    for tip in tips? {
-                        let known = found.open.remove(&tip.chain);
-                        let open = OpenSegment::later(known, tip.open);
-                        found.open.extend(open.map(|open| (tip.chain, open)));
-                    }
-                }
-            }
-        }
-        Ok(found)
-    }
 }
 
 #[expect(clippy::missing_errors_doc, reason = "the type describes them")]
@@ -250,7 +214,7 @@ impl Archive {
         Ok(chains)
     }
 
-    /// Describes a chain from the listings and the index, without reading any of its objects. So the revision is only that of its last
+    /// Describes a chain from the listings and the index, usually without reading its objects. So the revision is only that of its last
     /// base. Returns `None` if the chain was forgotten, or has no base and needs none.
     #[cfg_attr(feature = "broken", broken::variants)]
     async fn extent(
@@ -264,7 +228,7 @@ impl Archive {
         }
         let directory = Directory::new(self.id, keyspace, id);
         let entry = self.index.entries().get(&id);
-        let bases = directory.list_bases(io).await?;
+        let mut bases = directory.list_bases(io).await?;
         let Some(&newest) = bases.last() else {
             return match entry
                 .filter(|entry| !self.index.has_expired(entry))
@@ -274,7 +238,7 @@ impl Archive {
                 None => Ok(None),
             };
         };
-        let open = OpenSegment::later(
+        let mut open = OpenSegment::later(
             entry.and_then(|entry| entry.tip.open.clone()),
             self.unindexed.open.get(&id).cloned(),
         );
@@ -282,16 +246,30 @@ impl Archive {
             entry.map(|entry| entry.tip.segments).max(open.as_ref().map(|one| one.number));
         let indexed = segments.map_or(0, |segments| segments.saturating_sub(1));
         // broken TrustsListedSegments: let indexed = 0;
-        let last_segment = directory.last_segment(io, newest.number.max(indexed)).await?;
+        let (mut last_segment, copy) =
+            directory.last_segment(io, newest.number.max(indexed)).await?;
+        if let Some(closed) = open.take_if(|open| open.number <= last_segment)
+            && is_superseded_by_other_history(io, &directory, &closed).await?
+        {
+            bases.retain(|base| base.number < closed.number);
+            last_segment = closed.number.saturating_sub(1);
+            open = Some(closed);
+        }
+        if open.is_none()
+            && let Some(copy) = copy.filter(|name| names::number_of(name) == Some(last_segment + 1))
+        {
+            open = Some(OpenSegment::of_copy(&Head::get(io, &copy).await?));
+        }
+        let Some(&BaseName { revision, .. }) = bases.last() else { return Ok(None) };
         Ok(Some(ChainInfo {
             id,
             bases,
-            revision: newest.revision,
+            revision,
             complete_ms: entry.map_or(0, |entry| self.index.complete_ms_of(entry)),
             deleted_ms: self.deleted_ms(id),
             clock_step: None,
             last_segment,
-            open: open.filter(|open| open.number > last_segment),
+            open,
             directory,
         }))
     }
@@ -460,6 +438,20 @@ impl ChainInfo {
             highest_revision: 0,
             bytes,
         }))
+    }
+}
+
+/// Whether the segment with the number of `open` lacks its pieces. The chain then ends with these pieces, like all chains of that archive.
+async fn is_superseded_by_other_history(
+    io: &Io,
+    directory: &Directory,
+    open: &OpenSegment,
+) -> Result<bool, BackupError> {
+    match Head::get(io, &directory.segment(open.number)).await {
+        Ok(segment) => Ok(!open.is_in(&segment)),
+        // It may have expired. Otherwise the restores that need it name it.
+        Err(error) if error.is_corruption() => Ok(false),
+        Err(error) => Err(error),
     }
 }
 

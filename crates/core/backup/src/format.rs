@@ -169,6 +169,9 @@ pub(crate) struct Head {
     /// The packed changes after those of the parts.
     #[prost(bytes = "bytes", tag = "10")]
     pub(crate) tail: Bytes,
+    /// In a segment: the number of pieces that were planned for it. If an archive has more, the segment is from another history (B12).
+    #[prost(uint64, tag = "11")]
+    pub(crate) pieces: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -21,7 +21,10 @@ const FULL_EVERY: u64 = 64;
 const ALWAYS_FULL_MAX: usize = if cfg!(test) { 0 } else { 64 };
 
 /// An index with more entries is refused.
-const ENTRIES_MAX: usize = 1 << 20;
+pub(crate) const ENTRIES_MAX: usize = 1 << 20;
+
+/// No keyspace has a longer name.
+const NAME_BYTES_MAX: usize = 255;
 
 /// The leader of the catalog that writes an index. A cluster has at most one leader for each recovery epoch and term.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -57,7 +60,7 @@ pub(crate) struct Tip {
     pub(crate) has_commit_wait: bool,
     #[prost(message, optional, tag = "7")]
     pub(crate) open: Option<OpenSegment>,
-    /// Only in reports: what the stream has found in its keyspace when it began.
+    /// Not in the index: what the stream has found in its keyspace when it began.
     #[prost(message, optional, tag = "8")]
     pub(crate) inherited: Option<PlannedPieces>,
 }
@@ -87,6 +90,8 @@ impl Tip {
     /// Whether a stored tip may be used. Expiry deletes the directory with its name, so the name must not be able to point elsewhere.
     pub(crate) fn is_possible(&self) -> bool {
         self.keyspace.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+            && self.keyspace.len() <= NAME_BYTES_MAX
+            && self.open.as_ref().is_none_or(OpenSegment::is_possible)
     }
 }
 

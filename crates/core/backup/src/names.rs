@@ -259,16 +259,23 @@ impl Directory {
         Ok(bases)
     }
 
-    /// The highest number of a segment in the store, but at least `known`.
-    pub(crate) async fn last_segment(&self, io: &Io, known: u64) -> Result<u64, BackupError> {
+    /// Returns the highest number of a segment in the store, but at least `known`, and the name of the last copy of pieces after `known`.
+    pub(crate) async fn last_segment(
+        &self,
+        io: &Io,
+        known: u64,
+    ) -> Result<(u64, Option<String>), BackupError> {
         let mut last = known;
+        let mut copy = None;
         let visit = |name: &str| {
             if let Some(number) = number_of(name).filter(|&number| self.segment(number) == name) {
                 last = last.max(number);
+            } else if last_component(name).contains("-copied-") {
+                copy = Some(name.to_owned());
             }
         };
         io.list_all(&self.data(), Some(self.segment(known)), visit).await?;
-        Ok(last)
+        Ok((last, copy))
     }
 }
 

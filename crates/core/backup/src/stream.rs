@@ -510,6 +510,7 @@ impl Stream {
             previous: self.progress.hash.clone(),
             nonce,
             end,
+            pieces: self.progress.pieces,
             description: (self.description != self.progress.description)
                 .then(|| visit.wanted.description.clone()),
             ..Head::default()

@@ -267,12 +267,15 @@ impl Streams {
         }
     }
 
-    /// Passes the slots that a stream does not use to the next streams that still write to this archive.
+    /// Passes the slots that a stream does not use to the next streams that still write to this archive, and drops its cancelled piece.
     fn release(&mut self, now: Duration, range: RangeId, archive: Option<ArchiveId>) {
         let Some(slots) = archive.and_then(|archive| self.slots.get_mut(&archive)) else { return };
         let stream_of = |range| {
             Some(&self.entries.get(&range).filter(|entry| entry.archive() == archive)?.stream)
         };
+        if !stream_of(range).is_some_and(Stream::waits_for_pack) {
+            slots.packer.withdraw(range);
+        }
         let pass_on = |slots: &mut Slots, is_used: fn(&Stream) -> bool| {
             if stream_of(range).is_some_and(is_used) {
                 return None;

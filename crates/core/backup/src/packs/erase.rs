@@ -14,6 +14,8 @@ pub(crate) async fn erase_forgotten(io: &Io, archive: ArchiveId) -> Result<(), B
     let packs = Packs::new(archive);
     let mut forgotten = BTreeSet::new();
     let mut clean = BTreeSet::new();
+    // Later packs have no such pieces, and may arrive faster than this reads them.
+    let mut earlier: Option<BTreeSet<PackId>> = None;
     // Two calls may each replace a pack by one with the pieces that the other call erases. So each repeats until it finds nothing.
     loop {
         let newest = list_forgotten(io, archive).await?;
@@ -24,7 +26,8 @@ pub(crate) async fn erase_forgotten(io: &Io, archive: ArchiveId) -> Result<(), B
         let mut names = Vec::new();
         let add = |name: &str| names.extend(PackId::of(name).map(|id| (id, name.to_owned())));
         io.list_all_filled(packs.path(), None, add).await?;
-        names.retain(|(_, name)| !clean.contains(name));
+        let earlier = earlier.get_or_insert_with(|| names.iter().map(|&(id, _)| id).collect());
+        names.retain(|(id, name)| earlier.contains(id) && !clean.contains(name));
         let mut has_changed = false;
         for (id, name) in names {
             let Some(Pack { name, mut pieces }) = Pack::find(io, name).await? else {

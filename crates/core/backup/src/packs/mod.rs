@@ -16,6 +16,7 @@
 //! | this one | the format, and how an [`OpenSegment`] is read |
 //! | `packer` | decides which keyspaces upload segments, and writes the packs |
 //! | `set` | remembers which packs the index covers |
+//! | `unindexed` | reads the other packs for a restore |
 //! | `sweep` | on the leader of the catalog: deletes packs |
 //! | `erase` | removes the pieces of forgotten chains |
 
@@ -23,6 +24,7 @@ mod erase;
 mod packer;
 mod set;
 mod sweep;
+mod unindexed;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -32,6 +34,7 @@ pub use self::packer::PackUploaded;
 pub(crate) use self::packer::Packer;
 pub(crate) use self::set::PackSet;
 pub(crate) use self::sweep::Sweep;
+pub(crate) use self::unindexed::Unindexed;
 use crate::format::{Changes, Head, Position, pack, unpack};
 use crate::index::Tip;
 use crate::names::{Directory, PackId, Packs};
@@ -90,7 +93,7 @@ pub(crate) struct Piece {
 }
 
 /// A pack that was read.
-pub(crate) struct Pack {
+struct Pack {
     name: String,
     pieces: Vec<Piece>,
 }
@@ -125,7 +128,7 @@ impl Pack {
     }
 
     /// Returns the tips in the object with this name. There are none if it was deleted, because segments then have its changes.
-    pub(crate) async fn tips(io: &Io, name: String) -> Result<Vec<Tip>, BackupError> {
+    async fn tips(io: &Io, name: String) -> Result<Vec<Tip>, BackupError> {
         let pieces = Self::find(io, name).await?.into_iter().flat_map(|found| found.pieces);
         Ok(pieces.map(|piece| piece.tip).collect())
     }
@@ -154,6 +157,26 @@ impl OpenSegment {
         Some(new.filter(is_later).unwrap_or(known))
     }
 
+    /// Whether the segment with its number has these pieces. One that a cluster has uploaded after its disks have gone back does not.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(crate) fn is_in(&self, segment: &Head) -> bool {
+        // broken PrefersSegmentOfOtherHistory: return true;
+        self.pieces <= segment.pieces
+    }
+
+    /// Describes the copy with this head, for a reader whose index has lost it.
+    pub(crate) fn of_copy(head: &Head) -> Self {
+        let Head { number, pieces, end, bytes, .. } = *head;
+        Self { number, pieces, end, bytes, rows: u64::MAX, is_copied: true, ..Self::default() }
+    }
+
+    /// Whether a stored one may be used (B8).
+    pub(crate) fn is_possible(&self) -> bool {
+        (1..mvcc::NUMBER_MAX).contains(&self.end.revision)
+            && self.pieces <= PIECES_OF_SEGMENT_MAX
+            && self.packs.len() as u64 <= self.pieces * size_of::<u64>() as u64
+    }
+
     /// The packs that a reader needs, in order.
     fn needed(&self) -> impl DoubleEndedIterator<Item = PackId> {
         let numbers = self.packs.as_chunks().0.iter().map(|number| u64::from_be_bytes(*number));
@@ -172,11 +195,6 @@ impl OpenSegment {
     /// Returns these changes as a head. The result stays the same after the packs were deleted.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) async fn read(&self, io: &Io, directory: &Directory) -> Result<Head, BackupError> {
-        if !(1..mvcc::NUMBER_MAX).contains(&self.end.revision)
-            || self.needed().count() as u64 > PIECES_OF_SEGMENT_MAX
-        {
-            return Err(BackupError::invalid(&directory.segment(self.number), "it is impossible"));
-        }
         let error = if self.is_copied {
             BackupError::missing(&directory.copied_pieces(self.number, self.pieces))
         } else {
@@ -200,7 +218,10 @@ impl OpenSegment {
             let packs = &self.packs[..(earlier + 1) * size_of::<u64>()];
             let is_wanted = |Piece { tip, previous, .. }: &&Piece| {
                 directory.is_of(&tip.keyspace, tip.chain)
-                    && tip.open.as_ref().is_some_and(|open| open.packs == packs)
+                    && tip
+                        .open
+                        .as_ref()
+                        .is_some_and(|open| open.number == self.number && open.packs == packs)
                     && last.as_ref().is_none_or(|(_, hash)| hash == previous)
             };
             let Some(piece) = pieces.iter().find(is_wanted) else {
@@ -222,7 +243,7 @@ impl OpenSegment {
         directory: &Directory,
     ) -> Result<Option<Head>, BackupError> {
         let segment = directory.segment(self.number);
-        if let Some(head) = Head::find(io, &segment).await? {
+        if let Some(head) = Head::find(io, &segment).await?.filter(|head| self.is_in(head)) {
             return Ok(Some(head));
         }
         let shortest = directory.copied_pieces(self.number, self.pieces);
@@ -267,7 +288,16 @@ impl OpenSegment {
         if (tail.len() as u64) < self.bytes {
             return Err(BackupError::invalid(&name, "it has fewer changes than the index says"));
         }
-        let Self { number, end, bytes, .. } = *self;
-        Ok(Head { name, number, previous, end, bytes, tail: tail.freeze(), ..Head::default() })
+        let Self { number, pieces, end, bytes, .. } = *self;
+        Ok(Head {
+            name,
+            number,
+            previous,
+            pieces,
+            end,
+            bytes,
+            tail: tail.freeze(),
+            ..Head::default()
+        })
     }
 }

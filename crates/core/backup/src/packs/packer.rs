@@ -1,6 +1,6 @@
 //! Gathers the pieces of one shard and archive into packs, and limits the segments of each interval.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,7 +47,9 @@ pub(crate) struct Packer {
     turns: Turns,
     /// `None` before the first piece.
     next: Option<PackId>,
+    /// INVARIANT: `queue` has one piece for each range in `queued`.
     queue: VecDeque<Piece>,
+    queued: BTreeSet<RangeId>,
     queued_bytes: usize,
     /// When the queued pieces are due, and the target of the last one.
     due: Option<(Duration, Arc<Target>)>,
@@ -63,6 +65,7 @@ impl Packer {
             turns: Turns::default(),
             next: None,
             queue: VecDeque::new(),
+            queued: BTreeSet::new(),
             queued_bytes: 0,
             due: None,
             is_uploading: false,
@@ -111,6 +114,8 @@ impl Packer {
         self.next.get_or_insert(PackId { writer, number: 0 });
         self.queued_bytes += piece.changes.len();
         self.queue.push_back(piece);
+        let is_first = self.queued.insert(range);
+        assert!(is_first, "a stream waits for its piece, or withdraws it");
         let due = match &self.due {
             _ if self.queued_bytes >= self.limits.pack_bytes => now,
             Some((due, _)) => *due,
@@ -118,6 +123,15 @@ impl Packer {
         };
         self.due = Some((due, Arc::clone(target)));
         true
+    }
+
+    /// Drops the piece of a stream that no longer waits for it, because an operator may erase its keyspace now.
+    pub(crate) fn withdraw(&mut self, range: RangeId) {
+        if self.queued.remove(&range) {
+            self.queue.retain(|piece| piece.tip.chain.range != range.0);
+            self.queued_bytes = self.queue.iter().map(|piece| piece.changes.len()).sum();
+            self.due.take_if(|_| self.queue.is_empty());
+        }
     }
 
     /// When [`Packer::begin`] must be called next.
@@ -142,14 +156,13 @@ impl Packer {
             && pieces.len() < PIECES_OF_PACK_MAX
             && let Some(mut piece) = self.queue.pop_front()
         {
+            self.queued.remove(&RangeId(piece.tip.chain.range));
             bytes += piece.changes.len();
             piece.tip.open.as_mut().expect("a piece has an open segment").add_pack(id);
             pieces.push(piece);
         }
         self.queued_bytes -= bytes;
-        if self.queue.is_empty() {
-            self.due = None;
-        }
+        self.due.take_if(|_| self.queue.is_empty());
         self.is_uploading = true;
         let archive = target.archive;
         let work = async move |io| {

@@ -110,6 +110,10 @@ impl Pieces {
 }
 
 impl Stream {
+    pub(crate) fn waits_for_pack(&self) -> bool {
+        matches!(self.pieces.stage, Stage::Uploading(_))
+    }
+
     /// The size that an open segment must not exceed. The keyspace keeps its changes, so they count for the limit of the backlog.
     fn open_bytes_max(&self, visit: &Visit<'_>) -> u64 {
         (self.limits.pack_bytes as u64 / 2).min(visit.wanted.target.max_backlog_bytes / 8)
@@ -122,6 +126,7 @@ impl Stream {
         let expected_bytes = self.pieces.open_bytes() + 2 * self.pieces.interval_bytes;
         if self.pieces.stage != Stage::Open
             || !has_packs(visit.wanted)
+            || self.progress.chain.range != self.range.0
             || self.progress.base.is_none()
             || self.progress.pieces >= PIECES_OF_SEGMENT_MAX
             || longest < 4 * target.interval
@@ -188,7 +193,7 @@ impl Stream {
             ..kept
         };
         let piece = Piece {
-            tip: Tip { open: Some(open), inherited: None, ..tip },
+            tip: Tip { open: Some(open), ..tip },
             previous: self.progress.hash.clone(),
             changes: changes.packed,
         };

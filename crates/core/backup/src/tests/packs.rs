@@ -13,7 +13,8 @@ use crate::{Archive, BackupError, Limits, Moment, NewRange};
 
 type Variant = (&'static str, fn(u64));
 
-pub(super) const VARIANTS: [Variant; 8] = [
+pub(super) const VARIANTS: [Variant; 9] = [
+    ("PrefersSegmentOfOtherHistory", |_| disks_that_have_lost_only_pieces_are_noticed()),
     ("ReadsOnlyPacks", |_| a_restore_point_keeps_its_state_while_its_packs_are_deleted()),
     ("RestoresLaterRows", |_| a_restore_point_keeps_its_state_while_its_packs_are_deleted()),
     ("DeletesReplacedPieces", |_| a_restore_point_keeps_its_state_while_its_packs_are_deleted()),
@@ -204,6 +205,11 @@ fn a_lost_pack_is_named_and_reported_until_its_segment_closes() {
     assert_eq!(world.index_error, None);
 }
 
+fn has_secret(world: &World) -> bool {
+    let mut objects = world.store.objects.values();
+    objects.any(|content| content.windows(8).any(|part| part == b"a secret"))
+}
+
 fn delete_keyspace(world: &mut World) {
     world.streams.remove(Duration::ZERO, RANGE);
     world.roster.archives.remove(&RANGE.0);
@@ -224,6 +230,8 @@ fn a_deleted_keyspace_keeps_its_last_changes_without_packs() {
         assert_eq!(world.verify(), Ok(1));
         let expected = world.by_revision[&early.revision].clone();
         assert_eq!(world.build(early, NewRange::Whole), Ok(expected));
+        world.store.objects.retain(|name, _| !name.contains("/index/"));
+        assert_newest(&mut world);
     }
 }
 
@@ -234,10 +242,6 @@ fn an_erased_keyspace_leaves_nothing_in_the_packs_of_its_neighbours() {
     world.steady(3);
     world.put("a secret");
     steady(&mut world, 9);
-    let has_secret = |world: &World| {
-        let mut objects = world.store.objects.values();
-        objects.any(|content| content.windows(8).any(|part| part == b"a secret"))
-    };
     assert!(has_secret(&world));
     delete_keyspace(&mut world);
     let forgotten =
@@ -254,15 +258,41 @@ fn an_erased_keyspace_leaves_nothing_in_the_packs_of_its_neighbours() {
 
 #[test]
 fn disks_that_have_lost_only_pieces_are_noticed() {
-    let [mut earlier, mut later] = [packing(), packing()];
-    earlier.steady(2);
-    later.steady(5);
-    earlier.store = later.store.clone();
-    for world in [&mut earlier, &mut later] {
-        world.elect();
-        world.idle(3);
+    for loses_reports in [false, true] {
+        let [mut earlier, mut later] = [packing(), packing()];
+        earlier.steady(2);
+        later.steady(5);
+        later.idle(2);
+        earlier.store = later.store.clone();
+        let expected = Contents::of(&later.machine.view());
+        for world in [&mut earlier, &mut later] {
+            world.loses_reports = loses_reports;
+            world.elect();
+            world.idle(1);
+            world.loses_reports = false;
+            world.steady(3);
+        }
+        assert!(earlier.asks_to_leave && !later.asks_to_leave);
+        assert_eq!(earlier.restore(Moment::Newest), Ok(expected), "the lost writes remain");
     }
-    assert!(earlier.asks_to_leave && !later.asks_to_leave);
+}
+
+#[test]
+fn the_piece_of_a_cancelled_stream_is_never_uploaded() {
+    let mut world = packing();
+    world.add_neighbours(1);
+    world.steady(2);
+    world.idle(1);
+    world.hangs = Some("/packs/");
+    world.put_in(RangeId(100), "first");
+    world.idle(2);
+    world.put("a secret");
+    world.idle(2);
+    delete_keyspace(&mut world);
+    world.hangs = None;
+    world.idle(2);
+    assert!(!has_secret(&world));
+    neighbour_is_restored(&mut world, RangeId(100));
 }
 
 #[test]

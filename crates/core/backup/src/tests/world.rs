@@ -69,7 +69,7 @@ pub(super) struct World {
     origin_ms: u64,
     term: u64,
     pub(super) machine: Machine<MemEngine>,
-    /// Other keyspaces of the shard. Only [`World::steady`] writes them.
+    /// Other keyspaces of the shard.
     pub(super) neighbours: BTreeMap<RangeId, Machine<MemEngine>>,
     pub(super) version: ClusterVersion,
     pub(super) limits: Limits,
@@ -317,14 +317,18 @@ impl World {
         }
     }
 
+    pub(super) fn put_in(&mut self, neighbour: RangeId, key: &str) {
+        let put = pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
+        self.execute(neighbour, Request::Put(put));
+    }
+
     /// Each interval has one put in each keyspace.
     pub(super) fn steady(&mut self, intervals: u32) {
         for _ in 0..intervals {
             let key = format!("key-{}", self.now.as_secs());
             self.put(&key);
             for range in Vec::from_iter(self.neighbours.keys().copied()) {
-                let put = pb::PutRequest { key: key.clone().into(), ..Default::default() };
-                self.execute(range, Request::Put(put));
+                self.put_in(range, &key);
             }
             self.idle(1);
         }
