@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs as _};
+use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -100,13 +101,12 @@ impl Reserved {
     }
 
     fn unix(path: PathBuf) -> io::Result<Self> {
-        // A process that was killed leaves its file behind. If nothing accepts connections there, replace it.
-        if UnixStream::connect(&path).is_ok() {
-            return Err(io::ErrorKind::AddrInUse.into());
-        }
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
+        // A process that was killed leaves its file behind. If nothing accepts connections there, replace it. Any other file fails the bind.
+        let is_socket =
+            std::fs::symlink_metadata(&path).is_ok_and(|file| file.file_type().is_socket());
+        let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+        if is_socket && UnixStream::connect(&path).is_err_and(is_refused) {
+            std::fs::remove_file(&path)?;
         }
         let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.bind(&SockAddr::unix(&path)?)?;
@@ -243,6 +243,20 @@ mod tests {
         assert!(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok());
         let has_ipv6 = std::net::TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
         assert_eq!(TcpStream::connect((Ipv6Addr::LOCALHOST, port)).is_ok(), has_ipv6);
+    }
+
+    #[test]
+    fn a_unix_socket_replaces_only_an_abandoned_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("socket");
+        let error = || Reserved::unix(path.clone()).unwrap_err().kind();
+        std::fs::write(&path, "notes").unwrap();
+        assert_eq!(error(), io::ErrorKind::AddrInUse);
+        std::fs::remove_file(&path).unwrap();
+        let other = std::os::unix::net::UnixListener::bind(&path).unwrap();
+        assert_eq!(error(), io::ErrorKind::AddrInUse);
+        drop(other);
+        Reserved::unix(path).unwrap();
     }
 
     #[test]

@@ -27,8 +27,8 @@ const PASSWORD_FILE_BYTES_MAX: usize = 256;
 #[derive(Debug)]
 pub(crate) struct RealDialer;
 
-fn not_sent(error: impl ToString) -> CallError {
-    CallError::NotSent(error.to_string())
+fn unusable(error: impl ToString) -> CallError {
+    CallError::Unusable(error.to_string())
 }
 
 fn converted(failure: Failure) -> CallError {
@@ -46,8 +46,8 @@ fn regular_file(path: &str) -> Result<Option<PathBuf>, CallError> {
     match std::fs::metadata(path) {
         _ if path.is_empty() => Ok(None),
         Ok(found) if found.is_file() => Ok(Some(path.into())),
-        Ok(_) => Err(not_sent(format!("{path} is not a regular file"))),
-        Err(error) => Err(not_sent(format!("cannot read {path}: {error}"))),
+        Ok(_) => Err(unusable(format!("{path} is not a regular file"))),
+        Err(error) => Err(unusable(format!("cannot read {path}: {error}"))),
     }
 }
 
@@ -59,7 +59,7 @@ fn connector(source: &Source, endpoint: &str) -> Result<Option<Arc<Connector>>, 
         return Ok(None);
     }
     let settings = Settings { identity, trusted_ca_file, ..Settings::default() };
-    Ok(Some(Arc::new(Connector::new(&settings).map_err(not_sent)?)))
+    Ok(Some(Arc::new(Connector::new(&settings).map_err(unusable)?)))
 }
 
 impl Dialer for RealDialer {
@@ -77,11 +77,11 @@ impl Dialer for RealDialer {
                 window_bytes,
                 // A client that does not read must not stop the others on this connection.
                 connection_window_bytes: i32::MAX.cast_unsigned(),
-                ..client::Config::new([endpoint]).map_err(not_sent)?
+                ..client::Config::new([endpoint]).map_err(unusable)?
             };
             let keyspace = match &source.keyspace[..] {
                 "" => None,
-                name => Some(HeaderValue::from_str(name).map_err(not_sent)?),
+                name => Some(HeaderValue::from_str(name).map_err(unusable)?),
             };
             let connection =
                 grpc::Connection::open(&config.endpoints[0], &config).await.map_err(converted)?;
@@ -92,10 +92,10 @@ impl Dialer for RealDialer {
     fn password(&self, source: &Source) -> Result<String, CallError> {
         let path = &source.password_file;
         let text = text::file::read(regular_file(path)?.unwrap_or_default())
-            .map_err(|error| not_sent(format!("cannot read {path}: {error}")))?;
+            .map_err(|error| unusable(format!("cannot read {path}: {error}")))?;
         match text.trim_end_matches(['\r', '\n']).lines().collect::<Vec<_>>()[..] {
             [password] if text.len() < PASSWORD_FILE_BYTES_MAX => Ok(password.to_owned()),
-            _ => Err(not_sent(format!("{path} must contain one line with a password"))),
+            _ => Err(unusable(format!("{path} must contain one line with a password"))),
         }
     }
 }

@@ -146,7 +146,11 @@ async fn release(
     let mut found = ops::found(host.txn(ops::txn(Vec::new(), reads)).await?);
     let entry = found.next().and_then(|stored| Entry::decode(stored.first()?));
     let session =
-        found.flatten().find_map(|stored| Session::decode(id, &stored, host.limits()).ok());
+        match found.flatten().next().map(|stored| Session::decode(id, &stored, host.limits())) {
+            // A node with higher limits may have created it, and its holder then still renews it.
+            Some(Err(error)) if error.kind == crate::ErrorKind::TooLarge => return Err(error),
+            decoded => decoded.and_then(Result::ok),
+        };
 
     let compare = vec![
         ops::unchanged(lock_key.clone(), Some(revision)),

@@ -25,6 +25,9 @@ pub enum CallError {
     /// The request has not left this node.
     #[error("the source cannot be reached: {0}")]
     NotSent(String),
+    /// This node cannot use the files or the settings for the source, so it has sent nothing.
+    #[error("the source cannot be reached: {0}")]
+    Unusable(String),
     /// The request may have had an effect.
     #[error("no answer from the source: {0}")]
     Lost(String),
@@ -64,8 +67,10 @@ impl CallError {
     /// Whether the call has certainly changed nothing.
     #[must_use]
     pub fn is_without_effect(&self) -> bool {
-        matches!(self, Self::NotSent(_) | Self::Status { is_without_effect: true, .. })
-            || self.is(&Error::NoLeader)
+        matches!(
+            self,
+            Self::NotSent(_) | Self::Unusable(_) | Self::Status { is_without_effect: true, .. }
+        ) || self.is(&Error::NoLeader)
             || self.is(&Error::NotSupportedForLearner)
     }
 }

@@ -111,7 +111,7 @@ impl From<BackupError> for Failure {
 impl Failure {
     /// Converts the error of a call to the source of a keyspace, and logs what its client must not see.
     pub(crate) fn of_source(keyspace: &str, error: CallError) -> Self {
-        if let CallError::NotSent(reason) = &error {
+        if let CallError::NotSent(reason) | CallError::Unusable(reason) = &error {
             tracing::warn!(keyspace, reason, "cannot pass a call on to the source of its keyspace");
         }
         error.into()
@@ -126,7 +126,7 @@ impl From<CallError> for Failure {
             CallError::Lost(_) => Error::TimeoutDueToConnectionLost.into(),
             CallError::NoMemory => Error::Timeout.into(),
             // The reason is not returned, because only administrators may see the addresses and files of a source.
-            CallError::NotSent(_) => {
+            CallError::NotSent(_) | CallError::Unusable(_) => {
                 let text = "quorate: the keyspace follows a source that does not serve this node: see `quorate status`";
                 Failure::new(Code::Unavailable, text)
             }

@@ -468,7 +468,11 @@ async fn delete(
     if !confirmation.is_given() {
         let mut doomed = client.keyspaces().await?;
         doomed.retain(|keyspace| names.contains(&keyspace.name));
-        let keys: u64 = doomed.iter().map(|keyspace| keyspace.keys).sum();
+        let keys = if doomed.iter().any(|keyspace| keyspace.is_ready && keyspace.revision == 0) {
+            "unknown, because no replica answers".to_owned()
+        } else {
+            doomed.iter().map(|keyspace| keyspace.keys).sum::<u64>().to_string()
+        };
         confirmation
             .ask(&format!("This deletes {what} with all history and users. Keys: {keys}"))?;
     }

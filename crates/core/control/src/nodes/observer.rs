@@ -205,7 +205,9 @@ impl Observer {
             );
             self.is_changed |= update(&mut node.refused_keyspaces, view.refused_by(id).to_vec());
             self.is_changed |= update(&mut node.unheard, view.links.unheard_by(id).to_vec());
-            self.is_changed |= update(&mut node.is_lagging, lagging.contains(&node.id));
+            // The replicas of a stalled shard miss no entries while their keyspaces are idle, but they could not take any.
+            let is_lagging = lagging.contains(&node.id) || stalled_shards.is_some();
+            self.is_changed |= update(&mut node.is_lagging, is_lagging);
         }
         let disks = all.iter().filter_map(|node| self.disks.get(&NodeId(node.id)));
         let smallest_mib = disks.map(|disk| disk.size_mib).filter(|&mib| mib > 0).min();

@@ -27,6 +27,8 @@ enum Former {
     Replaced,
     /// A restore has not been permitted to keep its address.
     Unknown,
+    /// This node cannot use its files for the source.
+    Unchecked,
 }
 
 impl Former {
@@ -44,6 +46,9 @@ impl Former {
             }
             Self::Unknown => {
                 "the keyspace was restored without --accept-privileges, so no node checks that the source stays away"
+            }
+            Self::Unchecked => {
+                "this node cannot use the certificates or the password file for the source, so it cannot check that the source stays away"
             }
             Self::Silent | Self::Absent => "",
         }
@@ -72,11 +77,9 @@ async fn examine(session: &Session<'_, impl Host>) -> Result<Former, Stop> {
     if session.record.source.endpoints.is_empty() {
         return Ok(Former::Unknown);
     }
-    let alarms = match session.connect_to(|_| true).await {
-        // The address now leads to a new keyspace that follows this one.
-        Ok(member) if member.history.identity.cluster_id == session.host.cluster_id() => {
-            return Ok(Former::Absent);
-        }
+    // An address may now lead to this cluster, while other members of the source still run.
+    let own = session.host.cluster_id();
+    let alarms = match session.connect_to(|history| history.identity.cluster_id != own).await {
         Ok(member) if !member.history.is_related_to(session.record.identity) => {
             return Ok(Former::Replaced);
         }
@@ -93,6 +96,7 @@ async fn examine(session: &Session<'_, impl Host>) -> Result<Former, Stop> {
         },
         Err(error) if error.has_code(Code::NotFound) => Former::Absent,
         Err(CallError::Status { .. } | CallError::NoMemory) => Former::Failing,
+        Err(CallError::Unusable(_)) => Former::Unchecked,
         Err(CallError::NotSent(_) | CallError::Lost(_)) => Former::Silent,
     })
 }

@@ -13,10 +13,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use api::audit::short;
 use api::{Context, Dispatcher, Failure, with_name};
 use backup::{BackupError, Resolved, Role, StoreUrl};
-use catalog::restore::{self, Action, Condition, Existing, History, Source};
+use catalog::restore::{self, Action, Condition, Existing, History, Obstacle, Source};
 use catalog::{
     BackupSource, Catalog as _, DEFAULT_KEYSPACE, Keyspace, KeyspaceChange, KeyspacePhase, Load,
-    Work,
+    RangeDescriptor, Work,
 };
 use cluster_version::ClusterVersion;
 use keyspace::timelines::Fork;
@@ -405,6 +405,11 @@ impl Restore {
                 self.check_may_replace(&found).await?;
                 change.replaces = found.ranges().next().map_or(0, |range| range.0);
             }
+            (Action::Refuse(Obstacle::Lost), _) => {
+                return Err(refusal(format!(
+                    "keyspace {name} exists, but has lost all replicas of a range. Refill its data ranges with --lost-ranges, or delete it and add --reuse-name"
+                )));
+            }
             (Action::Refuse(_), _) => {
                 return Err(refusal(format!(
                     "keyspace {name} exists. Restore beside it with --as NEW, write old keys into it with --prefix, or delete it and add --reuse-name"
@@ -518,15 +523,23 @@ impl Restore {
     }
 
     fn existing(&self, keyspace: &Keyspace, history: History) -> Result<Existing, Failure> {
-        let condition = if keyspace.job == 0 {
-            match self.handle.view().first_range(keyspace)? {
-                Some(first) if !first.placement.is_lost(&self.handle.nodes()) => Condition::Sound,
-                _ => Condition::Lost,
-            }
-        } else {
-            Condition::Filling
-        };
+        let condition =
+            if keyspace.job == 0 { self.condition(keyspace)? } else { Condition::Filling };
         Ok(Existing { is_ready: keyspace.phase() == KeyspacePhase::Ready, history, condition })
+    }
+
+    fn condition(&self, keyspace: &Keyspace) -> Result<Condition, Failure> {
+        let nodes = self.handle.nodes();
+        let ranges = self.handle.view().ranges_of(keyspace)?;
+        let is_lost = |range: &RangeDescriptor| range.placement.is_lost(&nodes);
+        let is_given_up = keyspace.name == DEFAULT_KEYSPACE && self.request.replace_default;
+        Ok(if ranges.first().is_none_or(is_lost) {
+            Condition::Lost
+        } else if !is_given_up && ranges.iter().any(is_lost) {
+            Condition::LostDataRange
+        } else {
+            Condition::Sound
+        })
     }
 
     /// Fails if `default` has ever had keys or users, unless the operator has allowed to replace it. The origin of `default` is not

@@ -11,7 +11,7 @@ use catalog::{
     Catalog as _, DEFAULT_KEYSPACE, JobAction, JobChange, KeyspaceAction, KeyspacePhase,
 };
 use keyspace::{Caller, Code, Command, Error};
-use migration::job::{Probed, Stop};
+use migration::job::{Probed, Refusal, Stop};
 use migration::{Action, Follow, History, Identity, Stage};
 use node::Handle;
 use prost::Message as _;
@@ -319,13 +319,33 @@ impl Followed {
         jobs::find(&self.handle, self.job)
     }
 
-    /// Whether the source is still usable: it answers, its history is related to that of the copy, and it is not superseded. False for a
-    /// halted job.
-    async fn has_source(&self, context: &Context) -> bool {
+    async fn source_state(&self, context: &Context) -> SourceState {
         let Follow { source, identity, position, is_halted, .. } = &self.record;
-        let is_related = |probed: Probed| probed.history.is_related_to(*identity);
-        !is_halted && !position.is_superseded && probe(context, source).await.is_ok_and(is_related)
+        if *is_halted || position.is_superseded {
+            return SourceState::Gone;
+        }
+        let dialer = match context.api.config.source_dialer() {
+            Ok(dialer) => dialer,
+            Err(failure) => return SourceState::Unknown(failure.to_string()),
+        };
+        let clock = ProbeClock { catalog: context.keyspace.node.clone() };
+        match migration::job::probe(&clock, &*dialer, source).await {
+            Ok(probed) if probed.history.is_related_to(*identity) => SourceState::Usable,
+            Err(Stop::Refused(why @ Refusal::Denied(_))) => SourceState::Unknown(why.to_string()),
+            Ok(_) | Err(_) => SourceState::Gone,
+        }
     }
+}
+
+/// What a probe says about the source of a copy.
+#[derive(PartialEq, Eq)]
+enum SourceState {
+    /// It answers, its history is related to that of the copy, and it is not superseded.
+    Usable,
+    /// It answers, but refuses the user of the copy. The text says so.
+    Unknown(String),
+    /// It does not answer, has another history, or the job is halted.
+    Gone,
 }
 
 pub(crate) async fn promote(
@@ -333,13 +353,20 @@ pub(crate) async fn promote(
     request: pb::FollowEndRequest,
 ) -> Result<pb::Job, Failure> {
     let followed = Followed::find(&context, &request).await?;
-    if request.force
-        && followed.record.stage() < Stage::Promoted
-        && followed.has_source(&context).await
-    {
-        return Err(refused(
-            "the source works, so --force would lose its last writes: promote without it, or stop the source first",
-        ));
+    if request.force && followed.record.stage() < Stage::Promoted {
+        match followed.source_state(&context).await {
+            SourceState::Usable => {
+                return Err(refused(
+                    "the source works, so --force would lose its last writes: promote without it, or stop the source first",
+                ));
+            }
+            SourceState::Unknown(why) => {
+                return Err(refused(format!(
+                    "the source may still work, but cannot be checked: {why}. Correct that, or stop the source first"
+                )));
+            }
+            SourceState::Gone => {}
+        }
     }
     let bump = request.bump_revision;
     let known = followed.record.source_revision.max(followed.record.revision);
@@ -364,7 +391,7 @@ pub(crate) async fn unfollow(
         return followed.change(JobAction::Abandon, None).await;
     }
     let has_copy = (Stage::Following..Stage::Promoted).contains(&followed.record.stage());
-    if has_copy && !followed.has_source(&context).await {
+    if has_copy && followed.source_state(&context).await != SourceState::Usable {
         return Err(refused(
             "the source does not answer, is frozen, or has lost data, so the copy may be the last one: keep it with `quorate keyspace promote \
              --force`, or delete it with --force",

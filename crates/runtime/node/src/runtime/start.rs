@@ -10,6 +10,7 @@ mod restored;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -276,23 +277,35 @@ fn bootstrap_or_join(
 fn refuse_foreign_files(config: &Config) -> Result<(), StartError> {
     let directory = config.data_dir.display();
     let database = config.data_dir.join("member/snap/db");
-    if database.exists() {
+    let failed = |path: &Path, source| DataDirError::Io { path: path.to_owned(), source };
+    if database.try_exists().map_err(|error| failed(&database, error))? {
         return Err(StartError::OfEtcd(format!(
             "{directory} is a data directory of etcd and remains unchanged. To import its data, stop etcd and run \
              `quorate snapshot restore {} --skip-hash-check --data-dir ANOTHER`",
             text::shell::path(database)
         )));
     }
-    let holds_data =
-        |dir: &Path| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
+    if config.side_files().has(BOOTSTRAP)? {
+        return Ok(());
+    }
     let own = storage::data_dir::CONTENT.map(|name| config.data_dir.join(name));
-    if !config.side_files().has(BOOTSTRAP)?
-        && own.iter().chain(&config.log_dir).any(|dir| holds_data(dir))
-    {
-        return Err(StartError::Corrupt(format!(
-            "{directory} contains data, but its file `identity` is missing. Restore the file, or \
-             move the directory away and let the member join again"
-        )));
+    for dir in own.iter().chain(&config.log_dir) {
+        let holds_data = match fs::read_dir(dir) {
+            Ok(mut entries) => entries.next().is_some(),
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
+                false
+            }
+            // A later start would take its files for those of an interrupted first start, and delete them.
+            Err(error) => return Err(failed(dir, error).into()),
+        };
+        if holds_data {
+            return Err(StartError::Corrupt(format!(
+                "{directory} contains data, but its file `identity` is missing. Restore the file, or \
+                 move the directory away and let the member join again"
+            )));
+        }
     }
     Ok(())
 }
@@ -310,7 +323,7 @@ fn create(
     let log = log_dir(config, data);
     data.side_files().mark(BOOTSTRAP)?;
     match fs::remove_dir_all(&log) {
-        Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
+        Err(source) if source.kind() != ErrorKind::NotFound => {
             return Err(DataDirError::Io { path: log, source }.into());
         }
         _ => {}

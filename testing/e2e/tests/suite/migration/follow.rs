@@ -308,6 +308,27 @@ fn unfollow_deletes_the_copy_and_leaves_the_source() -> Result<()> {
 }
 
 #[test]
+#[ignore = "ci: needs a real etcd"]
+fn a_source_that_cannot_be_checked_is_not_taken_for_gone() -> Result<()> {
+    let source = Side::etcd(Version::V37, 1, None)?;
+    Migration { source, target: Side::quorate(1, None)? }.test(|migration| {
+        migration.source.enable_users()?;
+        migration.follow(&migration.as_root()?)?;
+        let password = migration.source.cluster.file("password");
+        std::fs::write(&password, "wrong")?;
+        fails(migration.promote("--yes --force"), "may still work")?;
+        migration.as_root()?;
+        migration.promote("")?;
+        std::fs::remove_file(password)?;
+        eventually("the problem", || {
+            let status = migration.target.administer("status")?;
+            ensure!(status.contains("cannot check that the source stays away"), "{status}");
+            Ok(())
+        })
+    })
+}
+
+#[test]
 #[ignore = "night: needs a real etcd"]
 fn the_source_continues_after_a_failed_promotion() -> Result<()> {
     Migration::start(1)?.test(|migration| {

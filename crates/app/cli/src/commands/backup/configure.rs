@@ -303,12 +303,15 @@ async fn catches_up(client: &Client, name: &str) -> bool {
     let mut wanted = None;
     loop {
         let (revision, backup) = match client.keyspace(name).await {
-            Ok(pb::Keyspace { revision, backup: Some(backup), .. }) => (revision, backup),
+            Ok(pb::Keyspace { revision, is_ready: true, backup: Some(backup), .. }) => {
+                (revision, backup)
+            }
             Ok(_) => return true,
             Err(error) => return super::directory::is_not_found(&error),
         };
+        // The revision is 0 while no replica answers.
         if backup.coverage() != BackupCoverage::BackupOn
-            || backup.revision >= *wanted.get_or_insert(revision)
+            || (revision > 0 && backup.revision >= *wanted.get_or_insert(revision))
         {
             return true;
         }

@@ -15,6 +15,7 @@ use super::join::block_on;
 use super::{StartError, relocation, unreadable};
 use crate::Config;
 use crate::side_files::{FORCED, FOUNDED, ROLLED_BACK, SideFiles};
+use crate::transport::hello::HelloError;
 use crate::transport::{self, Links};
 
 /// The members that answer may still follow a leader that is lost, such as the last process of this node. So their answers count only after
@@ -104,20 +105,24 @@ pub(super) fn refuse_running_cluster(
     })
 }
 
-/// `None` if no member of this cluster answers there. A release that does not tell may have a leader.
+/// `None` if no member of this cluster answers there. One that does not tell, or refuses our release or certificate, may have a leader.
 async fn has_leader(links: &Links, identity: Identity, other: &PeerAddress) -> Option<bool> {
     let urls = transport::parse_urls(&other.urls);
     match tokio::time::timeout(ASK_TIMEOUT, transport::describe(links, &urls)).await {
         Ok(Ok(answer)) if answer.cluster_id == identity.cluster_id => {
             Some(answer.has_leader.unwrap_or(true))
         }
-        _ => None,
+        Ok(Err(HelloError::Version { cluster_id, .. })) => {
+            (cluster_id == identity.cluster_id).then_some(true)
+        }
+        Ok(Err(HelloError::Io(error))) => net::tls::Rejection::of(&error).map(|_| true),
+        Ok(Ok(_) | Err(_)) | Err(_) => None,
     }
 }
 
 fn refusal(other: &PeerAddress) -> StartError {
     StartError::Config(format!(
-        "--force-new-cluster: the member at {} has a leader, so the option would split a working cluster. The data is unchanged. Remove the \
+        "--force-new-cluster: the member at {} has a leader, or runs and does not tell, so the option would split a working cluster. The data is unchanged. Remove the \
          option. To continue with only this member's data, first stop the other members for good",
         other.urls.join(",")
     ))
