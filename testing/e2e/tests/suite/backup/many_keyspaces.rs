@@ -68,7 +68,7 @@ fn last_put(cluster: &Cluster, name: &str) -> Result<i64> {
 #[ignore = "ci: starts two clusters"]
 fn a_lost_cluster_is_restored_from_packs_after_one_keyspace_was_erased() -> Result<()> {
     let mut fleet = Fleet::start(40, Duration::from_millis(500))?;
-    fleet.run("range split --yes c d --keyspace=k39")?;
+    fleet.run("range split --yes c --keyspace=k39")?;
     let (erased, kept) = fleet.names.split_at(1);
     let pause = Duration::from_millis(250);
     let [erased, writers] = [fleet.writers(erased, pause)?, fleet.writers(kept, pause)?];
