@@ -358,6 +358,26 @@ impl ChainInfo {
         })
     }
 
+    /// Returns the head after `last`. The revision of the last closed segment can be restored even if the open segment is lost.
+    async fn next_head(
+        &self,
+        io: &Io,
+        walk: &mut Walk,
+        last: &Head,
+        moment: Moment,
+    ) -> Result<Option<Head>, BackupError> {
+        let revision = last.end.revision;
+        match walk.next(io).await {
+            Err(error) if error.is_corruption() && last.number == self.last_segment => {
+                if moment == Moment::Revision(revision) {
+                    return Ok(None);
+                }
+                Err(error.with_advice(&format!("The last state before it is --rev {revision}")))
+            }
+            result => result,
+        }
+    }
+
     /// Finds a moment in this chain. Returns `None` if the moment is before or after the chain.
     async fn resolve(&self, io: &Io, moment: Moment) -> Result<Option<Resolved>, BackupError> {
         // 1. Begin with the last base before the moment.
@@ -387,7 +407,7 @@ impl ChainInfo {
         let mut bytes = head.bytes;
         let mut walk = Walk::new(&point, &head);
         while head.end.complete_ms < time_ms_max
-            && let Some(next) = walk.next(io).await?
+            && let Some(next) = self.next_head(io, &mut walk, &head, moment).await?
         {
             head = next;
             bytes = bytes.saturating_add(head.bytes);

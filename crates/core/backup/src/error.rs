@@ -47,6 +47,16 @@ impl BackupError {
         Self::Object(name.to_owned(), StoreError::NotFound)
     }
 
+    /// Adds a sentence to the error for an object that is missing or corrupt.
+    pub(crate) fn with_advice(self, advice: &str) -> Self {
+        match self {
+            Self::Object(name, cause) if !matches!(cause, StoreError::Failed(_)) => {
+                Self::invalid(&name, format!("{cause}. {advice}"))
+            }
+            other => other,
+        }
+    }
+
     /// Whether the store has failed, so that another attempt or another node may succeed.
     #[must_use]
     pub fn is_temporary(&self) -> bool {

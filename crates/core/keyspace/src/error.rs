@@ -296,7 +296,7 @@ errors! {
     /// The data of a restore came from a client, so no other node can continue.
     LoadInterrupted: FailedPrecondition, Later, NotApplied, "quorate: the node that loaded the data has stopped, or its client has: retry the command";
     /// The request needs a cluster version that is not active.
-    UpgradeUnfinished: FailedPrecondition, Later, NotApplied, "quorate: this needs a later cluster version: upgrade all nodes, and run `quorate upgrade finalize`";
+    UpgradeUnfinished: FailedPrecondition, Later, NotApplied, "quorate: this needs a later cluster version: upgrade all nodes, and run `quorate upgrade finalize`. A new cluster only needs all of its nodes to start";
     /// The request names an earlier generation of its range. The catalog has the current descriptor.
     RangeChanged: Unavailable, Later, NotApplied, "quorate: the range has changed: try again";
     /// A request of a backup names another version of its keyspace's protected revision. Clients never see this error.

@@ -182,6 +182,7 @@ pub(crate) async fn replicas(
                 age_ms: Some(status.age_ms),
                 revision: status.revision.unwrap_or(0),
                 error: status.error.unwrap_or_default(),
+                checked_ms: status.checked_ms.unwrap_or(0),
                 ..Default::default()
             }),
             ..pb::Keyspace::default()

@@ -526,6 +526,9 @@ pub struct BackupStatus {
     /// Only between nodes: identifies the target and the restarts that the leader has followed.
     #[prost(fixed64, optional, tag = "6")]
     pub epoch: ::core::option::Option<u64>,
+    /// When its present leader has last read the backup back, in milliseconds since 1970. 0: not yet.
+    #[prost(uint64, tag = "7")]
+    pub checked_ms: u64,
 }
 /// The settings of a keyspace, as requests, responses, the catalog and backups have them. An absent setting keeps its value in an
 /// update, and otherwise has its default.

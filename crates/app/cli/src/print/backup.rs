@@ -34,8 +34,12 @@ pub(crate) fn status(targets: &[pb::BackupTarget], keyspaces: &[pb::Keyspace]) -
         let revision =
             if backup.revision == 0 { String::new() } else { backup.revision.to_string() };
         let url = backup.url.split('?').next().unwrap_or_default().to_owned();
+        let checked =
+            if backup.checked_ms == 0 { String::new() } else { format_time(backup.checked_ms) };
         rows.push(
-            [keyspace.name.clone(), state, revision, url, backup.error].map(or_dash).to_vec(),
+            [keyspace.name.clone(), state, revision, checked, url, backup.error]
+                .map(or_dash)
+                .to_vec(),
         );
     }
     let text = if targets.is_empty() {
@@ -44,7 +48,10 @@ pub(crate) fn status(targets: &[pb::BackupTarget], keyspaces: &[pb::Keyspace]) -
         format!(
             "{}\n{}",
             targets_text(targets),
-            text::columns(&["KEYSPACE", "BACKUP", "REVISION", "TARGET", "ERROR"], rows)
+            text::columns(
+                &["KEYSPACE", "BACKUP", "REVISION", "READ BACK", "TARGET", "ERROR"],
+                rows
+            )
         )
     };
     Summary {

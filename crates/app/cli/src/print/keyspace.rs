@@ -198,6 +198,7 @@ pub(super) fn backup_object(backup: &BackupStatus) -> Object {
     let object = Object::default()
         .with("url", backup.url.as_str())
         .with("revision", backup.revision)
+        .with("checked_ms", backup.checked_ms)
         .with("error", backup.error.as_str());
     match backup.age_ms {
         Some(age_ms) => object.with("age_ms", age_ms),

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Pack, encode};
+use super::{CORRUPT_PACK, Pack, encode};
 use crate::format::hash;
 use crate::names::{PackId, Packs, list_forgotten};
 use crate::{ArchiveId, BackupError, Io};
@@ -30,7 +30,9 @@ pub(crate) async fn erase_forgotten(io: &Io, archive: ArchiveId) -> Result<(), B
         names.retain(|(id, name)| earlier.contains(id) && !clean.contains(name));
         let mut has_changed = false;
         for (id, name) in names {
-            let Some(Pack { name, mut pieces }) = Pack::find(io, name).await? else {
+            let found =
+                Pack::find(io, name).await.map_err(|error| error.with_advice(CORRUPT_PACK))?;
+            let Some(Pack { name, mut pieces }) = found else {
                 has_changed = true;
                 continue;
             };

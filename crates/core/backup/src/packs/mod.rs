@@ -47,6 +47,9 @@ pub(crate) const PIECES_OF_PACK_MAX: usize = 512;
 /// A segment closes after this many pieces.
 pub(crate) const PIECES_OF_SEGMENT_MAX: u64 = 100;
 
+/// The advice for a pack whose keyspaces are unknown.
+const CORRUPT_PACK: &str = "It may have the newest changes of any keyspace. To do without them, remove this object from the store";
+
 /// The part of a segment that is in packs. One stream writes all of its pieces, and the segment will contain them.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct OpenSegment {
@@ -108,6 +111,9 @@ impl Pack {
                 return Err(BackupError::invalid(&name, "it has an impossible piece"));
             }
             pieces.push(piece);
+        }
+        if pieces.is_empty() {
+            return Err(BackupError::invalid(&name, "it is empty"));
         }
         Ok(Some(Self { name, pieces }))
     }

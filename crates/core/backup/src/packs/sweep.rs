@@ -28,7 +28,7 @@ struct Pass {
     writers: BTreeSet<u64>,
     /// The chains that had ended at the start of the pass, and whose pieces the index knows.
     ended: BTreeSet<ChainId>,
-    /// The packs that other chains needed at the start of the pass, and that it has not listed yet.
+    /// The packs that other chains needed at the start of the pass, and that it has not found with any content yet.
     expected: BTreeSet<PackId>,
 }
 
@@ -98,7 +98,10 @@ impl Sweep {
             }
         }
         self.lost = self.lost.filter(|&lost| needed(index).any(|id| id == lost));
-        self.lost.map_or(Ok(()), |id| Err(BackupError::missing(&packs.name(id))))
+        let Some(id) = self.lost else { return Ok(()) };
+        let advice =
+            "So the newest states of some keyspaces cannot be restored until their next segments";
+        Err(BackupError::missing(&packs.name(id)).with_advice(advice))
     }
 
     fn begin(&self, index: &Index) -> Option<Pass> {
@@ -123,7 +126,14 @@ impl Sweep {
         index: &Index,
         pass: &mut Pass,
     ) -> Result<bool, BackupError> {
-        let page = io.list_filled(Packs::new(archive).path(), pass.after.clone()).await?;
+        let packs = Packs::new(archive);
+        if !pass.expected.is_empty() {
+            let filled = io.list_filled(packs.path(), pass.after.clone()).await?;
+            for id in filled.iter().filter_map(|name| PackId::of(name)) {
+                pass.expected.remove(&id);
+            }
+        }
+        let page = io.list(packs.path(), pass.after.clone()).await?;
         let mut is_last = page.len() < NAMES_MAX;
         let pinned = pinned(index);
         let mut unneeded = Vec::new();
@@ -135,7 +145,6 @@ impl Sweep {
             pass.after = Some(name.clone());
             let Some(id) = PackId::of(&name) else { continue };
             pass.writers.insert(id.writer);
-            pass.expected.remove(&id);
             let is_indexed = index.packs().contains(id);
             // broken DeletesUnreportedPack: let is_indexed = true;
             if !is_indexed {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{OpenSegment, Pack};
+use super::{CORRUPT_PACK, OpenSegment, Pack};
 use crate::index::{ENTRIES_MAX, Index};
 use crate::names::{PackId, Packs};
 use crate::{ArchiveId, BackupError, ChainId, Io};
@@ -30,13 +30,15 @@ impl Unindexed {
                 names.push(name.to_owned());
             }
         };
-        io.list_all_filled(Packs::new(archive).path(), None, add).await?;
+        io.list_all(Packs::new(archive).path(), None, add).await?;
         for name in names {
             if found.open.len() > ENTRIES_MAX {
                 return Err(BackupError::invalid(&name, "the packs have too many chains"));
             }
             match Pack::tips(io, name).await {
-                Err(error) if error.is_corruption() => found.corruption = Some(error),
+                Err(error) if error.is_corruption() => {
+                    found.corruption = Some(error.with_advice(CORRUPT_PACK))
+                }
                 tips => {
                     for tip in tips? {
                         let known = found.open.remove(&tip.chain);

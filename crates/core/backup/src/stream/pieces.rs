@@ -126,6 +126,8 @@ impl Stream {
         let expected_bytes = self.pieces.open_bytes() + 2 * self.pieces.interval_bytes;
         if self.pieces.stage != Stage::Open
             || !has_packs(visit.wanted)
+            // The previous release must find all moments up to the finalization in closed segments.
+            || self.progress.uploaded.complete_ms < visit.wanted.version.since_ms
             || self.progress.chain.range != self.range.0
             || self.progress.base.is_none()
             || self.progress.pieces >= PIECES_OF_SEGMENT_MAX

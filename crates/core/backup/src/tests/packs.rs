@@ -191,18 +191,49 @@ fn a_lost_pack_is_named_and_reported_until_its_segment_closes() {
         world.store.objects.extend(replacement.map(|content| (name.clone(), content.into())));
         world.steady(1);
         let is_named = |error: BackupError| error.to_string().contains(&name);
-        assert!(world.restore(Moment::Newest).is_err_and(is_named));
+        let error = world.restore(Moment::Newest).unwrap_err();
+        assert!(error.to_string().ends_with("--rev 1") && is_named(error));
+        assert!(world.restore(Moment::Revision(1)).is_ok());
         assert!(world.verify().is_err_and(is_named));
         world.idle(10);
         assert_newest(&mut world);
     }
     let mut world = packing();
     world.steady(17);
-    world.store.objects.retain(|name, _| !name.contains("/packs/"));
+    for name in world.names_with("/packs/") {
+        world.store.objects.insert(name, "".into());
+    }
     world.steady(12);
     assert!(world.index_error.as_ref().is_some_and(|error| error.to_string().contains("/packs/")));
     world.idle(10);
     assert_eq!(world.index_error, None);
+}
+
+#[test]
+fn a_corrupt_pack_after_the_index_fails_the_newest_state_until_it_is_removed() {
+    for content in ["", "other"] {
+        let mut world = packing();
+        world.steady(3);
+        world.loses_reports = true;
+        steady(&mut world, 1);
+        let name = world.names_with("/packs/").pop().unwrap();
+        world.store.objects.insert(name.clone(), content.into());
+        let error = world.restore(Moment::Newest).unwrap_err().to_string();
+        assert!(error.contains(&name) && error.contains("remove this object"), "{error}");
+        world.store.objects.remove(&name);
+        assert!(world.restore(Moment::Newest).is_ok());
+    }
+}
+
+#[test]
+fn the_moments_up_to_a_finalization_are_in_closed_segments() {
+    let mut world = packing();
+    world.finalized_ms = world.time_ms() + 3000;
+    world.assign();
+    world.steady(10);
+    assert_ne!(world.names_with("/packs/"), [""; 0]);
+    let point = world.resolve(Moment::Time(world.finalized_ms)).unwrap().point;
+    assert_eq!(point.version(), ClusterVersion::FIRST);
 }
 
 fn has_secret(world: &World) -> bool {

@@ -72,6 +72,7 @@ pub(super) struct World {
     /// Other keyspaces of the shard.
     pub(super) neighbours: BTreeMap<RangeId, Machine<MemEngine>>,
     pub(super) version: ClusterVersion,
+    pub(super) finalized_ms: u64,
     pub(super) limits: Limits,
     pub(super) retention: Duration,
     pub(super) epoch: u64,
@@ -149,6 +150,7 @@ impl World {
             machine: new_machine(seed),
             neighbours: BTreeMap::new(),
             version: ClusterVersion::SECOND,
+            finalized_ms: 0,
             limits,
             retention: Duration::from_secs(1 << 20),
             epoch: 1,
@@ -232,7 +234,7 @@ impl World {
             max_backlog_bytes: 1 << 30,
         };
         let assignment = Assignment {
-            version: ActiveVersion { version: self.version, since_ms: 0 },
+            version: ActiveVersion { version: self.version, since_ms: self.finalized_ms },
             target: target.into(),
             keyspace: NAME.into(),
             epoch: self.epoch + self.recovery_epoch,

@@ -87,7 +87,9 @@ pub(super) fn of_streams<'a>(
             }
         };
         let text = format!("the backup of {} to {url} {what}", shown(&names));
-        found.push(Problem::new(ProblemKind::Backup, names[0], text, RUNBOOK).of(names));
+        // A problem keeps its start while its subject stays. A gap remains for long after its cause.
+        let subject = format!("{}{}", names[0], if trouble == Trouble::Gap { "/gap" } else { "" });
+        found.push(Problem::new(ProblemKind::Backup, &subject, text, RUNBOOK).of(names));
     }
     found
 }
@@ -107,6 +109,7 @@ pub(super) fn of_constraints<'a>(names: impl Iterator<Item = &'a String>) -> Opt
 }
 
 pub(super) fn of_index((url, error): (&str, &str)) -> Problem {
-    let text = format!("the backups at {url} cannot be indexed or expired: {error}");
+    let text =
+        format!("the backups at {url} cannot be indexed or expired, or lack an object: {error}");
     Problem::new(ProblemKind::Backup, url, text, RUNBOOK)
 }

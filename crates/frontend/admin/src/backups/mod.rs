@@ -249,7 +249,7 @@ async fn warn_of_other_archives(own: &OwnArchives, events: &Events) {
         if !others.is_empty() {
             let url = &store.location().url;
             let text = format!(
-                "{url} also has archives of other clusters, or from before a rebuild. To include them, add --from {}",
+                "{url} also has archives of other clusters, or from before a rebuild or a second history. To include them, add --from {}",
                 text::shell::word(url)
             );
             events.send(Kind::Warning(text)).await;

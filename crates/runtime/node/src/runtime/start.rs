@@ -374,6 +374,9 @@ fn open_log(
              to start without these writes",
             text::shell::path(data.log_end())
         )),
+        error @ OpenError::MissingSegment { .. } => StartError::Corrupt(format!(
+            "{error}. Put the file back, or run `quorate node repair`"
+        )),
         error => StartError::Log(error.to_string()),
     })
 }

@@ -63,7 +63,7 @@ impl InspectArgs {
         };
         if verifies {
             print(&report.verified(), *style)?;
-            report.check("could not verify", "If objects are missing or corrupt, `quorate backup full --keyspace NAME` begins an intact chain")
+            report.check("could not verify", "If objects are missing or corrupt, `quorate backup full --keyspace NAME` begins an intact chain in a running cluster. The old objects are named until they expire")
         } else {
             print(&report.chains(), *style)?;
             report.check("could not list all of", "The lines above say why")
