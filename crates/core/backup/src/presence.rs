@@ -57,14 +57,19 @@ impl Evidence {
         (self.failures >= FAILURES_MIN).then(|| self.error.clone())
     }
 
-    /// Returns the time between two checks of a range whose shard has `streams` streams. Until a check has succeeded, it is as short as
-    /// the shard permits. A jitter of up to 100%, derived from the id of the range, spreads the checks.
+    /// Returns the time before the next check of a range whose shard has `streams` streams. A jitter, derived from the id of the range,
+    /// spreads the checks. The first ones begin at once, and a first failure is soon confirmed, so even a large shard notices a store that
+    /// refuses all reads within about a minute.
     pub(crate) fn pause(&self, range: u64, streams: usize, retention: Duration) -> Duration {
-        let mut least = PAUSE_OF_SHARD * u32::try_from(streams).unwrap_or(u32::MAX);
-        if self.held_ms.is_some() && self.failures == 0 {
-            least = least.max((retention / 4).clamp(PAUSE_MIN, PAUSE_MAX));
-        }
-        least + least * range.wrapping_mul(37).to_le_bytes()[0].into() / 256
+        let of_all = PAUSE_OF_SHARD * u32::try_from(streams).unwrap_or(u32::MAX);
+        let jitter = |pause: Duration| pause * range.wrapping_mul(37).to_le_bytes()[0].into() / 256;
+        let least = match (self.held_ms, self.failures) {
+            (None, 0) => return PAUSE_OF_SHARD + jitter(of_all),
+            (Some(_), 0) => of_all.max((retention / 4).clamp(PAUSE_MIN, PAUSE_MAX)),
+            (_, 1) => of_all.min(PAUSE_MIN),
+            (_, 2..) => of_all,
+        };
+        least + jitter(least)
     }
 }
 

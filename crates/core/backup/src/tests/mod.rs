@@ -445,6 +445,17 @@ fn a_backup_that_the_store_does_not_return_is_reported_until_it_does() {
 }
 
 #[test]
+fn a_shard_with_many_idle_keyspaces_soon_notices_refused_reads() {
+    let mut world = World::with(1, Limits::default());
+    world.add_neighbours(60);
+    world.unreadable = Some("/bases/");
+    world.elect();
+    world.idle(70);
+    let mut statuses = world.streams.statuses(world.time_ms());
+    assert!(statuses.any(|(_, status)| status.unreadable.is_some()));
+}
+
+#[test]
 fn a_check_that_never_begins_is_reported() {
     let mut world = World::new(1);
     world.hangs = Some("/bases/");

@@ -51,7 +51,9 @@ impl Fleet {
     fn wait_for_backup(&self) -> Result<()> {
         let now_ms = u64::try_from(UNIX_EPOCH.elapsed()?.as_millis())?;
         eventually("a current backup", || {
-            let list = json(self.run("backup list --keyspace=k1 -w json"))?;
+            // A slow listing also prints its progress.
+            let printed = self.run("backup list --keyspace=k1 -w json")?;
+            let list = json(Ok(printed.lines().next().unwrap_or_default().to_owned()))?;
             ensure!(list["archives"][0]["complete_ms"].as_u64() >= Some(now_ms), "{list}");
             Ok(())
         })
