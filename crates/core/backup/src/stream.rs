@@ -654,7 +654,7 @@ impl Stream {
             base,
             complete_ms: self.complete_ms,
             open: self.pieces.open().cloned(),
-            inherited: self.inherited.filter(|_| has_packs(wanted)),
+            inherited: if has_packs(wanted) { self.inherited } else { None },
         })
     }
 

@@ -84,7 +84,8 @@ impl ChainInfo {
             }
         }
         if let Some(open) = &self.open {
-            let previous = starts.remove(&1).flatten().filter(|_| verified.errors.is_empty());
+            let previous =
+                if verified.errors.is_empty() { starts.remove(&1).flatten() } else { None };
             let checked = self.check_open(io, open, previous, &mut verified).await;
             verified.note(checked)?;
         }
