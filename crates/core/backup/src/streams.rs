@@ -47,6 +47,8 @@ pub struct Streams {
     /// INVARIANT: This has exactly the times in [`Entry::due`].
     schedule: BTreeSet<(Duration, RangeId)>,
     slots: BTreeMap<ArchiveId, TargetSlots>,
+    /// INVARIANT: This has each archive with queued pieces. Each turn of the shard visits only these, because every keyspace may have its own.
+    packing: BTreeSet<ArchiveId>,
     /// The unsent reports of each archive. New tips are added to the last report.
     reports: BTreeMap<ArchiveId, Vec<Report>>,
 }
@@ -67,6 +69,7 @@ impl Streams {
             entries: BTreeMap::new(),
             schedule: BTreeSet::new(),
             slots: BTreeMap::new(),
+            packing: BTreeSet::new(),
             reports: BTreeMap::new(),
         }
     }
@@ -114,7 +117,8 @@ impl Streams {
     /// Returns the earliest time at which a stream or a pack is due.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
-        let packs = self.slots.values().filter_map(|slots| slots.packer.next_deadline());
+        let packs =
+            self.packing.iter().filter_map(|archive| self.slots[archive].packer.next_deadline());
         packs.chain(self.schedule.first().map(|&(at, _)| at)).min()
     }
 
@@ -174,13 +178,22 @@ impl Streams {
         let archive = entry.archive();
         let slots = archive.and_then(|archive| self.slots.get_mut(&archive));
         entry.stream.finish(now, finished, &mut slots.expect("a coroutine has a slot").packer);
+        if entry.stream.waits_for_pack() {
+            self.packing.extend(archive);
+        }
         self.release(now, range, archive);
         self.set_due(range, Some(now));
     }
 
     /// Returns the uploads of the packs that are due. The caller must run each, and pass its result to [`Streams::finish_pack`].
     pub fn begin_packs(&mut self, now: Duration) -> Vec<(Arc<Target>, Coroutine<PackUploaded>)> {
-        self.slots.values_mut().filter_map(|slots| slots.packer.begin(now)).collect()
+        let mut uploads = Vec::new();
+        self.packing.retain(|archive| {
+            let packer = &mut self.slots.get_mut(archive).expect("slots remain").packer;
+            uploads.extend(packer.begin(now));
+            packer.has_pieces()
+        });
+        uploads
     }
 
     /// Tells the streams whether their pieces are stored.

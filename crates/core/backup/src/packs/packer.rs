@@ -134,6 +134,10 @@ impl Packer {
         }
     }
 
+    pub(crate) fn has_pieces(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
     /// When [`Packer::begin`] must be called next.
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
         if self.is_uploading { None } else { self.due.as_ref().map(|(due, _)| *due) }
